@@ -55,6 +55,7 @@ def output(command):
 
 
 def add(purl, name, version, expression, parent, texts=(), digest=None):
+    """Records a dependency of `parent`. `purl` is its package URL, and `expression` its license."""
     dependencies[parent].add(purl)
     if purl in components:
         return
@@ -88,6 +89,7 @@ def add_crate(package, parent, checksum):
     expression = re.sub(r" */ *", " OR ", package["license"])
     directory = Path(package["manifest_path"]).parent
     texts = []
+    # The workspace's own crates have no source, and need no notice.
     if package["source"]:
         texts = read(sorted(f for f in directory.iterdir() if f.is_file() and LICENSE_FILE.match(f.name)))
         texts = texts or [reference_only(expression, ", ".join(package["authors"]) or f"the {name} authors")]

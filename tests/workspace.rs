@@ -241,7 +241,8 @@ fn root_names(code: &str, dir: &Path, depth: usize, read: ReadFile<'_>) -> BTree
 /// For each top-level module, the modules that it uses, and the items of the crate's root.
 type Imports = BTreeMap<String, BTreeSet<String>>;
 
-/// A name that the root only imports or re-exports counts as the module that it comes from.
+/// Reads the imports of the crate whose root file is `root`. A name that the root only imports
+/// or re-exports counts as the module that it comes from.
 fn imports(root: &Path, read: ReadFile<'_>) -> Imports {
     let dir = root.parent().unwrap();
     let root_code = product_code(&read(root).unwrap());
@@ -264,6 +265,7 @@ fn imports(root: &Path, read: ReadFile<'_>) -> Imports {
 
 /// The sets of more than [`CYCLE_MODULES_MAX`] modules in which each reaches all others.
 fn large_cycles(imports: &Imports) -> BTreeSet<Vec<String>> {
+    // Warshall's algorithm for the transitive closure.
     let mut reaches = imports.clone();
     for via in imports.keys() {
         let onward = reaches[via].clone();
@@ -284,12 +286,16 @@ fn layer_violations(root_text: &str, imports: &Imports) -> Vec<String> {
     let section = root_text.split_once("//! # Layers").expect("no section \"Layers\"").1;
     let table = section.split("```").nth(1).expect("no table of layers").replace("//!", "");
     let mut layers = BTreeMap::new();
-    let mut layer = (0, "");
+    let mut current_depth = 0;
+    let mut current_title = "";
+    // A row is "TITLE: NAME, ...". A row without a title continues the previous layer.
     for mut row in table.lines().skip(1) {
         if let Some((title, names)) = row.split_once(':') {
-            layer = (layer.0 + 1, title.trim());
+            current_depth += 1;
+            current_title = title.trim();
             row = names;
         }
+        let layer = (current_depth, current_title);
         layers.extend(row.split([',', ' ']).filter(|name| !name.is_empty()).map(|n| (n, layer)));
     }
     let mut violations = Vec::new();

@@ -252,6 +252,7 @@ class Container:
             add_cleanup,
             *self.network.enter,
             *("unshare", "--mount", "--pid", "--uts", "--fork", "--kill-child"),
+            # `sh -e` ignores a failure before `&&`, so each command gets its own line.
             *("sh", "-ec", "\n".join(script).replace(" && ", "\n"), "sh"),
             *self._launch, *entrypoint, *command,
             cwd=directory,

@@ -33,11 +33,11 @@ class Kubelet:
             for owner in (item for item in objects if item["kind"] == "StatefulSet"):
                 if spec["selector"] != owner["spec"]["template"]["metadata"]["labels"]:
                     continue
-                names_pods = owner["spec"]["serviceName"] == name
+                gives_pods_dns_names = owner["spec"]["serviceName"] == name
                 for pod, address in self.network.addresses.items():
                     if pod.rpartition("-")[0] == owner["metadata"]["name"]:
                         hosts.setdefault(domain, address)
-                        if names_pods and spec["publishNotReadyAddresses"]:
+                        if gives_pods_dns_names and spec["publishNotReadyAddresses"]:
                             hosts[f"{pod}.{domain}"] = address
         return hosts
 

@@ -19,6 +19,7 @@ POSTGRES = {
     for command in ["relay", "export"]
 }
 
+# Part of the expected error, and the values that cause it.
 INVALID_VALUES = [
     ("replicaCount", {"replicaCount": 3}),
     ("existingSecrets", {"tls": {"existingSecrets": "a"}}),
@@ -134,6 +135,7 @@ class HelmTest(unittest.TestCase):
         self.pods("server", 4)
         self.assertEqual((self.secrets(), pod_template()), (secrets, template))
 
+        # Scaling down fails while the removed node is ready, because it has not been drained.
         self.set_ready("boomerang-4", "True")
         self.assertIn("boomtool cluster drain 4", self.install(values, check=False).stderr)
         self.set_ready("boomerang-4", "False")
@@ -289,6 +291,7 @@ class HelmTest(unittest.TestCase):
         self.assertGreaterEqual(time.monotonic() - started, 5)
         until("the hook to finish", lambda: hook.child.poll() == 0)
 
+        # The hook prints the shards that block the stop, including `system`, at each check.
         # Node 2 may stop only once node 3 is back, even if DNS fails in the meantime.
         self.assertEqual(third.stop(), 0)
         hook = start_stop_hook(second)

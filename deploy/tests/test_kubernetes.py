@@ -3,6 +3,9 @@ the service account and the Role that the Helm chart installs.
 
 There is no kubelet, so no container runs. The tests set each pod's status, and serve its log to the
 API server. ("Job" with a capital J is the Kubernetes object.)
+
+A pod's deletion has a grace period of 100 s (the default `kill_timeout`) for a graceful stop, and
+1 s for a kill.
 """
 
 import contextlib
@@ -35,7 +38,8 @@ class LogHandler(http.server.BaseHTTPRequestHandler):
 
     def do_GET(self):
         url = urllib.parse.urlparse(self.path)
-        query, (*_, name, container) = dict(urllib.parse.parse_qsl(url.query)), url.path.split("/")
+        query = dict(urllib.parse.parse_qsl(url.query))
+        *_, name, container = url.path.split("/")
         assert container == "job" and query["timestamps"] == "true", self.path
         pod, sent = self.server.pods[name], 0
         # The API server rounds this time down to seconds.

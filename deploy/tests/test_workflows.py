@@ -9,7 +9,9 @@ from harness import ROOT, run
 WORKFLOWS = sorted((ROOT / ".github/workflows").glob("*.yml"))
 RELEASE = ROOT / ".github/workflows/release.yml"
 FILES = WORKFLOWS + sorted((ROOT / ".github/actions").glob("*/action.yml"))
+# The YAML text of each job in the release workflow, by name.
 JOBS = dict(re.findall(r"^  (\w+):\n((?:    .*\n)+)", RELEASE.read_text().split("\njobs:")[1], re.M))
+# The release jobs with a write permission, which can publish.
 WRITERS = {job for job in JOBS if ": write" in JOBS[job]}
 
 

@@ -43,8 +43,10 @@ def command_pages(command, global_flags=(), skip=()):
     text = help_text(command)
     listing = re.search(r"^Commands:\n((?: .*\n)+)", text, re.M)
     names = re.findall(r"^  (\S+)", listing[1], re.M) if listing else []
+    # The top-level command has no `global_flags`. Its own flags are the global ones.
     flags = global_flags or [flag.strip() for flag in FLAG.findall(text)]
     text = FLAG.sub(lambda flag: "" if flag[0].strip() in global_flags else flag[0], text)
+    # Remove the headings that have no flags left.
     text = re.sub(r"^(Options|Connection):\n(?! )", "", text, flags=re.M)
     page = section(max(2, len(command.split())), f"`{command}`", text) if command not in skip else ""
     subcommands = [f"{command} {name}" for name in names if name != "help"]

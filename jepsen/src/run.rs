@@ -89,18 +89,21 @@ pub fn recorder() -> Recorder {
 
 /// Formats a progress line.
 fn progress_text(history: &History) -> String {
-    let mut counts = [0u64; 4];
+    let mut succeeded = 0_u64;
+    let mut unsuccessful = 0_u64;
+    let mut delivered = 0_u64;
+    let mut faults = 0_u64;
     for event in &history.events {
-        let kind = match &event.kind {
-            EventType::End(_, Completion::Ok(_)) => 0,
-            EventType::End(_, _) => 1,
-            EventType::Delivered(_) | EventType::Reached(_) | EventType::ReachedByKey(_) => 2,
-            EventType::Fault(note) if note.stage == FaultStage::Begin => 3,
-            _ => continue,
-        };
-        counts[kind] += 1;
+        match &event.kind {
+            EventType::End(_, Completion::Ok(_)) => succeeded += 1,
+            EventType::End(_, _) => unsuccessful += 1,
+            EventType::Delivered(_) | EventType::Reached(_) | EventType::ReachedByKey(_) => {
+                delivered += 1;
+            }
+            EventType::Fault(note) if note.stage == FaultStage::Begin => faults += 1,
+            _ => {}
+        }
     }
-    let [succeeded, unsuccessful, delivered, faults] = counts;
     format!(
         "{succeeded} ok, {unsuccessful} failed or unknown, {delivered} delivered, {faults} faults"
     )

@@ -180,6 +180,7 @@ impl Slew {
         }
     }
 
+    /// Allows the reported time to follow the wall clock up to `wall_us`, plus [`AHEAD_US_MAX`].
     fn confirm(&mut self, boot_us: i64, wall_us: i64) {
         self.offset_max_us = self.offset_max_us.max(wall_us - boot_us + AHEAD_US_MAX);
     }
@@ -373,6 +374,7 @@ mod tests {
                 slew.adjust(tick * SECOND / 10, tick * SECOND / 10);
             }
         }
+        // At 90% speed, 200 seconds advance the time by 180.
         assert!(last < 1_000 * SECOND + 185 * SECOND, "time must slow down: {last}");
     }
 

@@ -57,6 +57,7 @@ pub struct Operation<'a>(Option<&'a AtomicU64>);
 impl Operation<'_> {
     /// Records progress within a long operation.
     pub fn advance(&self) {
+        // An even step keeps the counter odd.
         self.add(2);
     }
 

@@ -36,6 +36,7 @@ impl TraceContext {
         if !Headers::is_traceparent(text) {
             return None;
         }
+        // The layout is `VERSION-TRACE_ID-SPAN_ID-FLAGS`, with 2, 32, 16 and 2 hex digits.
         Some(Self {
             trace_id: u128::from_str_radix(&text[3..35], 16).ok()?,
             span_id: u64::from_str_radix(&text[36..52], 16).ok()?,
@@ -79,6 +80,7 @@ impl SpanKey {
         self.with(u64::MAX)
     }
 
+    /// Like [`Self::wait`], uses numbers that no real part has. An ID must not be zero.
     fn trace_id(self) -> u128 {
         let high = self.with(u64::MAX - 1).0;
         let low = self.with(u64::MAX - 2).0;
@@ -354,6 +356,7 @@ mod tests {
         let queue = tracer.enable(ALWAYS, 100);
         let span = Span::new(ALWAYS.root(key(1), None), key(1), "a".into(), SpanKind::Internal, 0);
         (0..1_000).for_each(|_| tracer.record(NamespaceId(1), span.clone(), 1));
+        // The open half, and half of the rest.
         assert_eq!(queue.len(), 75);
         (0..10).for_each(|_| tracer.record(NamespaceId(2), span.clone(), 1));
         assert_eq!(queue.len(), 85);

@@ -32,11 +32,13 @@ use crate::connect::{HandshakeError, connect, quote, secure};
 use crate::reconnect::Connection;
 use crate::{Address, Message, PublishError, Settings};
 
-/// Half of them may have an unconfirmed message. The others can be waiting to close.
+/// Channels per connection. Half of them may have an unconfirmed message. The others can be
+/// waiting to close.
 const MAX_CHANNELS: u16 = 256;
 const HEARTBEAT_SECONDS: u16 = 10;
 const PIPE_BYTES: usize = 64 << 10;
-/// lapin copies each body, so a message counts as one more per this many bytes.
+/// A message takes one permit of `unconfirmed`, plus one for each this many bytes of its body,
+/// because lapin copies the body.
 const BYTES_PER_PERMIT: usize = 8 << 10;
 /// A frame's overhead, and the properties without their texts.
 const HEADER_FRAME_BYTES: usize = 64;
@@ -44,6 +46,7 @@ const PERSISTENT: u8 = 2;
 
 pub struct Amqp {
     connection: lapin::Connection,
+    /// Limits the number and size of the messages that await a confirm.
     unconfirmed: Semaphore,
     permits_max: u16,
     idle_channels: Mutex<Vec<Channel>>,
@@ -205,9 +208,11 @@ async fn log_in(
     })
 }
 
-/// Three headers become the properties of the same name.
+/// Builds the message's properties. The headers `priority`, `expiration` and `correlation-id`
+/// become the properties of the same name.
 fn properties(message: &Message, frame_max: u32) -> Result<BasicProperties, PublishError> {
-    // lapin would fail the whole connection. A header has six bytes for its type and lengths.
+    // If the properties did not fit in one frame, lapin would fail the whole connection. A header
+    // has six bytes for its type and lengths.
     let fields = message.headers.iter().map(|(name, value)| name.len() + value.len() + 6);
     let texts = message.content_type.iter().chain([&message.id]).map(String::len);
     let bytes = HEADER_FRAME_BYTES + fields.chain(texts).sum::<usize>();

@@ -45,7 +45,7 @@ const ACK_GRACE: Duration = Duration::from_secs(5);
 const STORE_FAILED: u32 = 10077;
 const PUBLISH_DENIED: &str = "Permissions Violation for Publish";
 
-/// The error does not quote the credentials.
+/// Selects the login method for `credentials`. The error does not quote them.
 pub fn login_options(credentials: &BrokerCredentials) -> Result<ConnectOptions, Invalid> {
     match credentials {
         BrokerCredentials { username: Some(user), password: Some(password), .. } => Ok(
@@ -270,7 +270,8 @@ fn connection_lost() -> PublishError {
     PublishError::ConnectionLost("the server closed the connection or did not respond".to_owned())
 }
 
-/// Also checks the subject, which a callback's path has extended.
+/// Builds the NATS headers. Also checks the length of the subject, which a callback's path may have
+/// extended.
 fn headers(message: &Message) -> Result<HeaderMap, String> {
     if message.topic.len() > MAX_SUBJECT_BYTES {
         return Err(format!("the NATS subject is longer than {MAX_SUBJECT_BYTES} bytes"));
@@ -284,7 +285,8 @@ fn headers(message: &Message) -> Result<HeaderMap, String> {
         if name.to_ascii_lowercase().starts_with("nats-") {
             return Err(format!("the header {name} is reserved for NATS; remove it"));
         }
-        // The library does not keep the order, and NATS 2.9 would overlook the real ID after this.
+        // NATS 2.9 would overlook the real ID if it came after this text, and the library does not
+        // keep the headers in order.
         if value.contains("Nats-Msg-Id") {
             return Err(format!("the header {name} must not contain \"Nats-Msg-Id\""));
         }
@@ -297,7 +299,7 @@ fn headers(message: &Message) -> Result<HeaderMap, String> {
     Ok(headers)
 }
 
-/// Serde would also accept an array of the fields.
+/// Parses only a JSON object. Serde alone would also accept an array of the fields.
 fn parse_object<T: DeserializeOwned>(json: &[u8]) -> Option<T> {
     serde_json::from_slice(json).ok().filter(|_| json.starts_with(b"{"))
 }

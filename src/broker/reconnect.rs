@@ -44,6 +44,7 @@ impl<C: Connection> Reconnecting<C> {
     /// unresponsive servers even if each caller gives up sooner.
     fn connection(&self) -> Opening<C> {
         let mut latest = self.latest.lock().unwrap();
+        // Discard an attempt that has failed, or whose connection has closed.
         latest.take_if(|opening| {
             let result = opening.clone().now_or_never();
             result.is_some_and(|result| !result.is_ok_and(|connection| connection.is_open()))
@@ -69,7 +70,7 @@ impl<C: Connection> Publisher for Reconnecting<C> {
 
 struct Servers {
     settings: Settings,
-    /// A server whose connection has failed is tried last.
+    /// Rotates through the servers, so that the one whose connection has failed is tried last.
     next: AtomicUsize,
 }
 

@@ -110,6 +110,7 @@ impl FromStr for AllowedNetwork {
             }
             None => (Vec::new(), text),
         };
+        // An IPv6 network has colons of its own, so it needs brackets to take a port.
         let (network, port) = match text.strip_prefix('[') {
             Some(rest) => {
                 let (network, port) = rest.split_once(']').ok_or_else(invalid)?;
@@ -174,6 +175,7 @@ pub struct RevocableAccess {
     allowlists: Arc<NamespaceAllowlists>,
     namespace: NamespaceId,
     address: SocketAddr,
+    /// Describes the address for the error, such as "a loopback address".
     kind: &'static str,
 }
 
@@ -296,7 +298,7 @@ impl AddressGuard {
                 _ => {}
             }
         }
-        self.access(namespace, address, kind).map_or(Ok(()), |access| access.check())
+        self.required_access(namespace, address, kind).map_or(Ok(()), |access| access.check())
     }
 
     /// What a connection to an address that has passed [`Self::check`] must check again before each
@@ -307,7 +309,7 @@ impl AddressGuard {
         address: SocketAddr,
     ) -> Option<RevocableAccess> {
         let kind = restricted_kind(canonical_ip(address.ip()));
-        self.access(namespace, address, kind).filter(|_| !Fault::SkipAddressGuard.is_on())
+        self.required_access(namespace, address, kind).filter(|_| !Fault::SkipAddressGuard.is_on())
     }
 
     /// Checks a callback whose host is an IP address in standard notation, so that a task that can
@@ -326,7 +328,7 @@ impl AddressGuard {
             if ip.is_unspecified() {
                 return Err(BlockedAddress::Unspecified);
             }
-            self.access(namespace, address, non_public_kind(ip))
+            self.required_access(namespace, address, non_public_kind(ip))
                 .map_or(Ok(()), |access| access.check())
         };
         if !callback.protocol.is_broker() {
@@ -366,9 +368,9 @@ impl AddressGuard {
         })
     }
 
-    /// Returns `None` if the address is public or `--callback-allow` covers it. `kind` describes
-    /// the address if it is not public.
-    fn access(
+    /// The access that the namespace's `callback_allow` must grant. `None` if the address is public
+    /// or `--callback-allow` covers it. `kind` describes the address if it is not public.
+    fn required_access(
         &self,
         namespace: NamespaceId,
         address: SocketAddr,
@@ -586,6 +588,7 @@ mod tests {
             "[fe80::2]:53",
             "127.0.0.1:80",
         ] {
+            // None of these is listed, but 11.0.0.1 is public.
             assert_eq!(is_allowed(&guard, address), address.starts_with("11."), "{address}");
         }
     }

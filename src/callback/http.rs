@@ -89,6 +89,7 @@ impl HttpTransport {
         let mut is_same_origin = true;
         let wants_envelope = callback.endpoint.wants_envelope();
         let body = if wants_envelope {
+            // The payload owns the attempt's memory permit, which must last as long as the body.
             with_owner(envelope::encode_request(delivery).into(), delivery.payload.clone())
         } else {
             delivery.payload.clone()
@@ -170,6 +171,7 @@ impl HttpTransport {
             let (Ok(header_name), Ok(mut value)) =
                 (HeaderName::try_from(name), HeaderValue::from_str(open(value)?.expose()))
             else {
+                // As in `cannot_decrypt`, this class does not count against the receiver.
                 let text = format!("header '{name}' is not valid");
                 return Err(Failure::new(FailureClass::CircuitOpen, text));
             };

@@ -144,7 +144,8 @@ pub trait AdmissionListener: Send + Sync + 'static {
     /// `failure` without being sent, unless its task was edited to target another origin while
     /// it waited.
     fn on_origin_down(&self, attempts: Vec<WaitingAttempt>, failure: &Failure, origin: &OriginName);
-    /// The number of tasks that wait for a permit.
+    /// The number of tasks that wait for a permit. The default is so large that the wait queues are
+    /// never searched for obsolete entries.
     fn waiting(&self) -> usize {
         usize::MAX / 2
     }
@@ -586,6 +587,7 @@ impl SocketTransport {
             false => {
                 let connector = self.connector.for_namespace(namespace);
                 let mut connecting = Vec::new();
+                // A broker's address lists several servers. One that accepts is enough.
                 for server in address.split(',').take(BROKER_SERVERS_MAX) {
                     connecting.push(Box::pin(connector.connect_to(server)));
                 }
@@ -625,7 +627,7 @@ impl SocketTransport {
     }
 }
 
-/// Returns `bytes`, which now drop `owner` when their last clone is dropped.
+/// Returns `bytes` with `owner` attached, which stays alive until their last clone is dropped.
 fn with_owner(bytes: Bytes, owner: impl Send + 'static) -> Bytes {
     struct Owned<T> {
         bytes: Bytes,

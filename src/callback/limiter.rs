@@ -46,14 +46,15 @@ pub struct OriginLimiter {
     in_flight: usize,
     /// The memory of those attempts.
     held_bytes: HashMap<ClientNumber, usize>,
-    /// Has no empty queues.
+    /// Each client's waiting attempts. Has no empty queues.
     queues: BTreeMap<ClientNumber, VecDeque<WaitingAttempt>>,
     /// The total length of `queues`.
     waiting: usize,
+    /// The client that was last admitted from `queues`. The next turn goes to the one after it.
     last_turn: ClientNumber,
     /// An attempt that the limit and the breaker would admit is waiting for memory.
     pub lacks_memory: bool,
-    /// Attempts that were admitted from a queue but have not started.
+    /// Counts the attempts that were admitted from a queue but have not started.
     unstarted: HashMap<(ClientNumber, GroupId), usize>,
     /// Batches of attempts that failed without being sent, each with the error of the probe that
     /// failed them. Drained by [`OriginLimiter::take_failed`].
@@ -211,6 +212,7 @@ impl OriginLimiter {
         }
     }
 
+    /// If the breaker is open, this attempt becomes the probe.
     fn new_admission(&mut self, client: ClientNumber, bytes: usize) -> Admission {
         if let Breaker::Open { cool_down, .. } = self.breaker {
             self.breaker = Breaker::Probing { cool_down };
@@ -283,7 +285,8 @@ impl OriginLimiter {
         self.waiting
     }
 
-    /// Keeps one entry for each queued attempt that `is_waiting`.
+    /// Removes the queued attempts for which `is_waiting` is false, and all but the first entry of
+    /// each task.
     pub fn remove_obsolete(&mut self, is_waiting: impl Fn(&WaitingAttempt) -> bool) {
         let mut seen = HashSet::new();
         self.queues.retain(|_, queue| {
@@ -307,7 +310,7 @@ impl OriginLimiter {
     }
 }
 
-/// Removes a count that reaches zero.
+/// Subtracts `amount` from the count of `key`, and removes the count if it reaches zero.
 fn subtract<K: Eq + Hash>(counts: &mut HashMap<K, usize>, key: K, amount: usize) {
     if let Entry::Occupied(mut count) = counts.entry(key) {
         *count.get_mut() -= amount;

@@ -15,9 +15,10 @@
 //! connection until the receiver proves that it supports pipelining (several requests in flight on
 //! one connection). An HTTP origin's limit also [ramps up](crate::ramp).
 //!
-//! An attempt that its origin admits then acquires its memory from a [`Budget`]. If the
-//! client's share is in use, an origin admits only one of its attempts, which waits in the
-//! budget's queue. A client's origins therefore take turns, and each keeps its order.
+//! An attempt can wait in two places: in its origin's queue until it is admitted, and then in the
+//! queue of a [`Budget`] until it gets its memory. While a client's share of the budget is in use,
+//! each origin admits only one of that client's attempts. A client's origins therefore take turns,
+//! and each keeps its order.
 //!
 //! A wait queue cannot stall: it advances whenever a permit is dropped, and a timer advances it
 //! when an open circuit breaker's cool-down ends, the ramp limit is due to rise, or other
@@ -54,9 +55,12 @@ const MEMORY_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// A namespace may have one origin for this many bytes of the budget's capacity.
 const CAPACITY_PER_ORIGIN: usize = 32 * 1024;
 const ORIGINS_MIN: usize = 1_024;
-/// A namespace's further receivers are hashed to this many origins, whose names start with
-/// `/`. No callback matches them, so they have no circuit breaker and are never relayed.
+/// Once a namespace has its maximum of origins, further receivers are hashed to this many shared
+/// *overflow origins*. No callback matches them, so they have no circuit breaker and are never
+/// relayed.
 const OVERFLOW_COUNT: u64 = 64;
+/// Starts the name of an overflow origin. No host name starts with it.
+const OVERFLOW_PREFIX: char = '/';
 /// The number of obsolete entries in the wait queues that is never worth a search.
 const OBSOLETE_TOLERATED: usize = 10_000;
 
@@ -109,7 +113,8 @@ impl TransportKind {
         }
     }
 
-    /// The memory of the connection that an attempt may have to open.
+    /// The memory of the connection that an attempt may have to open. If attempts share a
+    /// connection, only the first one in flight pays for it.
     fn socket_bytes(self, pipelined: bool, is_first: bool) -> usize {
         match self {
             TransportKind::Https => TLS_SOCKET_BYTES,
@@ -206,7 +211,7 @@ struct State {
 /// A snapshot of wait queue and circuit breaker statistics.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct CallbackCounts {
-    /// Attempts in all wait queues.
+    /// Attempts in all wait queues: those of the origins and that of the budget.
     pub waiting: usize,
     /// Origins whose circuit breaker is open, so that they receive only probes.
     pub breakers_open: usize,
@@ -222,7 +227,7 @@ impl Origins {
             settings,
             budget,
             capacity,
-            // The rest is for idle connections, probes and relayed attempts.
+            // A quarter is left for idle connections, probes and relayed attempts.
             socket_capacity: socket_capacity - socket_capacity / 4,
             ramp_tokens: RampTokens::default(),
             listener: OnceLock::new(),
@@ -253,7 +258,7 @@ impl Origins {
         let now = Instant::now();
         let mut state = origin.state.lock();
         state.last_used = now;
-        let has_ramped_up = origin.set_limit(&mut state, 1, now);
+        let has_ramped_up = origin.update_limit(&mut state, 1, now);
         let cost = origin.cost(&state);
         let admission = state.limiter.admit_or_queue(attempt, now, cost);
         let permit = admission.and_then(|admission| origin.issue_permit(attempt, admission));
@@ -276,7 +281,7 @@ impl Origins {
             name.into()
         } else {
             let hash = BuildHasherDefault::<DefaultHasher>::new().hash_one(name);
-            format!("/{}", hash % OVERFLOW_COUNT).into()
+            format!("{OVERFLOW_PREFIX}{}", hash % OVERFLOW_COUNT).into()
         };
         let entry = by_kind[kind as usize].entry(name).or_insert_with_key(|name| {
             Arc::new(Origin::new(namespace, kind, name, self.shared.clone()))
@@ -288,8 +293,8 @@ impl Origins {
         self.by_namespace.lock().values().flatten().flat_map(HashMap::values).cloned().collect()
     }
 
-    /// Evicts origins that have been unused for `idle_for`. A namespace that is near its limit
-    /// loses all of its unused origins.
+    /// Evicts origins that have been unused for `idle_for`. A namespace that has more than half of
+    /// its maximum loses all of its unused origins.
     pub fn evict_idle(&self, idle_for: Duration) {
         self.shared.ramp_tokens.evict_full(Instant::now());
         self.by_namespace.lock().retain(|_, by_kind| {
@@ -310,7 +315,10 @@ impl Origins {
     /// such entries once they are the majority, so that a stalled queue cannot keep growing.
     pub fn remove_obsolete(&self) {
         let Some(listener) = self.shared.listener.get() else { return };
-        let excess = self.counts().waiting.saturating_sub(OBSOLETE_TOLERATED);
+        // The queues count their entries, obsolete or not. The listener counts tasks that still
+        // wait.
+        let queue_entries = self.counts().waiting;
+        let excess = queue_entries.saturating_sub(OBSOLETE_TOLERATED);
         if excess > 0 && excess > 2 * listener.waiting() {
             for origin in self.all() {
                 let mut state = origin.state.lock();
@@ -320,8 +328,10 @@ impl Origins {
     }
 
     pub fn counts(&self) -> CallbackCounts {
-        let waiting = self.shared.budget.usage().iter().map(|(_, usage)| usage.waiting).sum();
-        let mut counts = CallbackCounts { waiting, ..CallbackCounts::default() };
+        let waiting_for_memory =
+            self.shared.budget.usage().iter().map(|(_, usage)| usage.waiting).sum();
+        let mut counts =
+            CallbackCounts { waiting: waiting_for_memory, ..CallbackCounts::default() };
         for origin in self.all() {
             let state = origin.state.lock();
             counts.origins += 1;
@@ -364,33 +374,39 @@ impl Origin {
         Self { namespace, name: OriginName { kind, name: name.into() }, state, route, shared }
     }
 
-    /// Prices the next attempt for [`OriginLimiter::admit_or_queue`].
+    /// Returns the function that tells [`OriginLimiter::admit_or_queue`] how many bytes of the
+    /// budget to charge for the next attempt, or `None` if the attempt must wait.
     ///
-    /// An attempt takes at least one slot of `total_in_flight_max`, and as large a part of the
-    /// budget as its connection takes of the sockets. A shortage of sockets therefore makes
-    /// attempts wait here, where they cannot fail.
+    /// The one budget enforces three node-wide limits: memory, `total_in_flight_max` and sockets.
+    /// An attempt uses a fraction of each, and is charged the largest of these fractions of the
+    /// budget. A shortage of sockets therefore makes attempts wait here, where they cannot fail.
     ///
-    /// A client may hold only as much here as it could still acquire, so a receiver that hangs
-    /// leaves at least half for the others. One attempt is always allowed.
+    /// A client's attempts at this origin may be charged no more in total than the client could
+    /// still acquire, so a receiver that hangs leaves at least half of the client's share for its
+    /// other receivers. One attempt is always allowed.
     fn cost<'a>(
         &'a self,
         state: &State,
     ) -> impl Fn(&WaitingAttempt, usize) -> Option<usize> + use<'a> {
         let shared = &*self.shared;
-        let is_first = state.limiter.in_flight() == 0 || self.name.name.starts_with('/');
+        // The attempts of an overflow origin go to different receivers, so each may have to
+        // connect.
+        let is_overflow = self.name.name.starts_with(OVERFLOW_PREFIX);
+        let is_first = state.limiter.in_flight() == 0 || is_overflow;
         let socket_bytes = self.name.kind.socket_bytes(state.pipelined, is_first);
-        let for_socket = shared.capacity * socket_bytes / shared.socket_capacity;
-        let for_slot = shared.capacity.div_ceil(shared.settings.total_in_flight_max);
-        move |attempt: &WaitingAttempt, held: usize| {
-            let bytes = for_slot.max(for_socket).max(attempt.bytes as usize);
-            let fits = held == 0 || held + bytes <= shared.budget.available(attempt.holder());
+        let socket_charge = shared.capacity * socket_bytes / shared.socket_capacity;
+        let in_flight_charge = shared.capacity.div_ceil(shared.settings.total_in_flight_max);
+        move |attempt: &WaitingAttempt, charged_here: usize| {
+            let bytes = in_flight_charge.max(socket_charge).max(attempt.bytes as usize);
+            let fits = charged_here == 0
+                || charged_here + bytes <= shared.budget.available(attempt.holder());
             fits.then_some(bytes)
         }
     }
 
-    /// `arriving` counts attempts that are about to be admitted or queued. Returns whether the ramp
-    /// limit has risen.
-    fn set_limit(&self, state: &mut State, arriving: usize, now: Instant) -> bool {
+    /// Recomputes the in-flight limit, and returns whether the ramp limit has risen. `arriving`
+    /// counts attempts that are about to be admitted or queued.
+    fn update_limit(&self, state: &mut State, arriving: usize, now: Instant) -> bool {
         let State { limiter, ramp, pipelined, .. } = state;
         let mut limit = self.name.kind.limit(&self.shared.settings, *pipelined);
         let mut has_ramped_up = false;
@@ -465,7 +481,7 @@ impl Origin {
         loop {
             let now = Instant::now();
             let failed_batches = state.limiter.take_failed();
-            self.set_limit(&mut state, 0, now);
+            self.update_limit(&mut state, 0, now);
             let mut admitted = Vec::new();
             loop {
                 let cost = self.cost(&state);

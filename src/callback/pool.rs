@@ -193,6 +193,8 @@ impl Pool {
     /// Opens a connection, unless a concurrent request opens one that can be shared. Also returns
     /// whether the connection came from the pool.
     async fn connect_or_share(&self, key: &Key, uri: &Uri) -> Result<(Sender, bool), RequestError> {
+        // Until the origin is known to use HTTP/1.1, requests take turns to connect, so that they
+        // can share the first connection if it is HTTP/2.
         let mut turn = None;
         if let Some(lock) = self.idle.negotiation_lock(key) {
             turn = timeout(NEGOTIATION_WAIT_MAX, lock.lock_owned()).await.ok();
@@ -210,7 +212,7 @@ impl Pool {
         Ok((sender, false))
     }
 
-    /// The connect timeout includes the TLS handshake.
+    /// Opens a connection outside the pool. The connect timeout includes the TLS handshake.
     pub async fn open(&self, namespace: NamespaceId, uri: Uri) -> Result<Stream, ConnectorError> {
         let mut connector = self.connector.for_namespace(namespace);
         if uri.scheme() != Some(&Scheme::HTTPS) {
@@ -348,7 +350,8 @@ impl IdleConnections {
     }
 
     /// Closes the namespace's least recently used connection that is open and has no request in
-    /// flight. Older connections leave the pool. Returns false if there is none.
+    /// flight. Returns false if there is none. Any older connections are closed or in use, and
+    /// leave the pool too.
     pub fn close_oldest(&self, namespace: NamespaceId) -> bool {
         let mut state = self.0.lock();
         std::iter::from_fn(|| state.pop_oldest(namespace))

@@ -91,24 +91,25 @@ impl SocketLimiter {
         }
     }
 
-    /// Closes idle connections, so that `requester` can acquire `bytes`.
+    /// Closes idle connections, so that `requester` can acquire `bytes`. HTTP connections are
+    /// closed here. If they are not enough, their namespace is added to `crowded`.
     fn reclaim(&self, requester: NamespaceId, bytes: usize) {
         let mut usage = self.budget.usage();
         usage.sort_by_key(|(_, usage)| Reverse(usage.held));
         let own = usage.iter().find(|(tenant, _)| *tenant == Tenant::Namespace(requester));
-        let own_held = own.map_or(0, |(_, usage)| usage.held);
-        let held_min = own_held.min(self.headroom);
-        let mut missing = bytes.div_ceil(SOCKET_BYTES.max(self.socket_bytes_min));
+        let requester_held = own.map_or(0, |(_, usage)| usage.held);
+        let held_min = requester_held.min(self.headroom);
+        let mut sockets_needed = bytes.div_ceil(SOCKET_BYTES.max(self.socket_bytes_min));
         for (tenant, usage) in usage.iter().take_while(|(_, usage)| usage.held >= held_min) {
             let Tenant::Namespace(namespace) = *tenant else { continue };
-            while missing > 0 && self.idle_http.close_oldest(namespace) {
-                missing -= 1;
+            while sockets_needed > 0 && self.idle_http.close_oldest(namespace) {
+                sockets_needed -= 1;
             }
-            if missing == 0 {
+            if sockets_needed == 0 {
                 return;
             }
             // A namespace must not be able to make a smaller one reconnect to its brokers.
-            if usage.held >= own_held {
+            if usage.held >= requester_held {
                 self.crowded.lock().insert(namespace);
                 self.pressure.notify_one();
             }

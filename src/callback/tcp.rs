@@ -288,7 +288,8 @@ impl TcpPool {
                 pipelined.fail_all();
             }
             let response = response_rx.await;
-            // A receiver can guess request IDs, and respond without reading.
+            // A receiver can guess request IDs, and respond without reading. The attempt must
+            // still last until its frame is written.
             if !pipelined.has_written(position) {
                 let mut written = pipelined.written.clone();
                 let _ = Box::pin(written.wait_for(|count| *count >= position)).await;
@@ -325,9 +326,11 @@ impl TcpPool {
         }
     }
 
-    /// Does not try to connect if another request has failed to since `waiting_since`. After a
-    /// pipelined connection is lost, a thousand requests may be waiting, and most of them would
-    /// time out before their turn instead of being relayed.
+    /// Takes an idle connection, or opens a new one.
+    ///
+    /// Fails without trying if another request has failed to connect since `waiting_since`. After a
+    /// pipelined connection is lost, a thousand requests may be waiting. If each tried in turn,
+    /// most would time out instead of being relayed through another node.
     async fn get_connection(
         &self,
         waiting_since: Instant,

@@ -89,7 +89,8 @@ impl ConnectionSessions {
         IpAddr::from(octets).into()
     }
 
-    /// Removes the host's session and returns its key, unless `session` must not be cached.
+    /// Removes the host's previous session and returns the key for the new one. Returns `None`, and
+    /// removes nothing, if `session` is too large or is not the connection's first.
     fn prepare_insert(
         &self,
         host: &ServerName<'_>,
@@ -99,6 +100,7 @@ impl ConnectionSessions {
             return None;
         }
         // rustls reveals a session's size only through `Debug`, which prints it in hexadecimal.
+        // The write fails if the session is too large for the buffer.
         let mut text = vec![0_u8; 2 * SESSION_BYTES_MAX];
         write!(&mut text[..], "{session:?}").ok()?;
         let key = self.key(host);

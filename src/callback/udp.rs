@@ -101,6 +101,7 @@ impl UdpTransport {
         Ok(bind_ephemeral(address).await?.connect(address).await?)
     }
 
+    /// Sends the datagram from the shared socket, and expects no response.
     async fn send(&self, target: &str, address: SocketAddr, datagram: &[u8]) -> AttemptResult {
         let shared = if address.is_ipv4() { &self.v4 } else { &self.v6 };
         let send = async {

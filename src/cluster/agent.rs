@@ -47,6 +47,7 @@ fn replica_action(row: &PlacementRow, node_id: u64, stored_replica: Option<u64>)
         (Some(assigned), Some(replica)) if assigned.replica != replica => ReplicaAction::Remove,
         (None, Some(_)) => ReplicaAction::Remove,
         (Some(_), Some(_)) if row.epoch > 1 => ReplicaAction::NoOp,
+        // In epoch 1, this includes a stored replica, whose bootstrap may have been interrupted.
         (Some(assigned), _) => {
             ReplicaAction::Host(replica_init(row, assigned.replica, assigned.voter))
         }

@@ -15,6 +15,9 @@
 //! may lead. If they disagree by more, neither may. The clock that is behind is the safer choice,
 //! because one that is ahead fires tasks early. It is not harmless, though: a delay or key lifetime
 //! that starts from a time in the past ends too soon.
+//!
+//! The same samples also confirm a forward step of this node's wall clock, if a majority of the
+//! nodes agree with it. The node's clock then follows the step ([`Clock::confirm_wall`]).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -65,13 +68,14 @@ impl Trust {
     fn updated(self, peer_offsets_us: &[i64]) -> Self {
         let skew_max = i64::try_from(SKEW_MAX.as_micros()).expect("the skew limit fits in i64");
         let median_us = median_ahead_us(peer_offsets_us.to_vec());
-        match (median_us, peer_offsets_us, self) {
-            (Some(behind_us), ..) if behind_us.abs() <= skew_max => Self::Confirmed,
-            (Some(_), ..) => Self::Skewed,
-            (None, [behind_us], _) if behind_us.abs() <= skew_max => Self::Confirmed,
-            (None, [behind_us], _) if behind_us.unsigned_abs() > PAIR_SKEW_US_MAX => self,
-            (None, [behind_us], _) if *behind_us > 0 => Self::Confirmed,
-            (None, _, current) => current,
+        match (median_us, peer_offsets_us) {
+            (Some(ahead_us), _) if ahead_us.abs() <= skew_max => Self::Confirmed,
+            (Some(_), _) => Self::Skewed,
+            // With only one peer, ours is confirmed if the clocks agree or ours is slightly behind.
+            (None, [ahead_us]) if ahead_us.abs() <= skew_max => Self::Confirmed,
+            (None, [ahead_us]) if ahead_us.unsigned_abs() > PAIR_SKEW_US_MAX => self,
+            (None, [ahead_us]) if *ahead_us > 0 => Self::Confirmed,
+            (None, _) => self,
         }
     }
 
@@ -128,7 +132,7 @@ pub async fn watch(cluster: Cluster, clock: Arc<dyn Clock>) {
             .collect();
         let previous_trust = trust;
         trust = trust.updated(&peer_offsets_us);
-        if trust == Trust::Unknown && has_only_local_groups(cluster.groups())
+        if (trust == Trust::Unknown && has_only_local_groups(cluster.groups()))
             || Fault::TrustClock.is_on()
         {
             trust = Trust::Confirmed;

@@ -1,9 +1,10 @@
 //! Remembers which replicas of each shard differ. [`crate::verify`] compares them.
 //!
-//! A [`ShardComparison`] holds the position and the last result. A node's status has those of the
-//! shards that it hosts, and all that found a difference. Every node keeps the newest that it hears
-//! of, and saves them in a file. So every node raises the alarm, and a comparison continues after a
-//! leader change or a restart.
+//! A shard is compared one key range at a time. A [`ShardComparison`] holds the last result, and
+//! the key to resume from, which is empty between passes. A node's status has the comparisons of
+//! the shards that it hosts, and all that found a difference. Every node keeps the newest that it
+//! hears of, and saves them in a file. So every node raises the alarm, and a comparison continues
+//! after a leader change or a restart.
 //!
 //! A comparison stays at a range that differs, and checks it again regularly. The difference is
 //! cleared once that range and the rest of the shard are equal.
@@ -114,6 +115,7 @@ fn advance(
         next.version += 1;
         return Some(next);
     }
+    // The digests that arrived are equal. That clears nothing unless the differing nodes sent one.
     let lacks_differing_node = digests
         .iter()
         .any(|(_, node_id, response)| response.is_err() && next.differing_nodes.contains(node_id));

@@ -1,5 +1,6 @@
 //! Moves the membership of each group that this node leads toward its placement row, one step at a
-//! time.
+//! time. A *group* is a shard's Raft group, and its *row* ([`PlacementRow`]) lists the replicas
+//! that it should have.
 //!
 //! ```text
 //!   leave joint consensus --> remove unwanted learners --> add new replicas as learners
@@ -72,7 +73,7 @@ const TRANSFER_BACKOFF_MAX: Duration = Duration::from_secs(160);
 /// node. After that, the old voter is removed without a replacement.
 const BLOCKING_VOTER_TIMEOUT: Duration = Duration::from_secs(5);
 /// The reason for waiting while an old voter blocks a new one.
-const OCCUPIED: &str = "a new voter's node still hosts an old voter";
+const BLOCKED: &str = "a new voter's node still hosts an old voter";
 
 /// The leader's view of its group.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -291,13 +292,15 @@ impl LeaderView {
         }
     }
 
+    /// The next action when all replicas of `row` are members, but the voters are not yet
+    /// `desired`.
     fn voter_action(&self, row: &PlacementRow, desired: BTreeSet<ReplicaId>) -> Action {
         let new_voters = || desired.difference(&self.voters).copied();
         if !new_voters().all(|replica| self.is_caught_up(replica, VOTER_LAG_MAX)) {
             let ready = new_voters().find(|replica| self.is_caught_up(*replica, VOTER_LAG_MAX));
             return match ready {
                 Some(ready) => self.replace_one_voter(row, &desired, ready),
-                None if self.blocking_voter(row).is_some() => Action::Wait(OCCUPIED),
+                None if self.blocking_voter(row).is_some() => Action::Wait(BLOCKED),
                 None => Action::Wait("the new voters have not caught up"),
             };
         }
@@ -321,14 +324,14 @@ impl LeaderView {
 struct GroupProgress {
     /// The target of an optional transfer, and when the transfer is due.
     planned_transfer: Option<(TransferTarget, Instant)>,
-    /// When the group started waiting with reason [`OCCUPIED`].
-    occupied_since: Option<Instant>,
+    /// When the group started waiting with reason [`BLOCKED`].
+    blocked_since: Option<Instant>,
     /// The current wait reason, kept so that it is logged only once.
     wait_reason: Option<&'static str>,
 }
 
 impl GroupProgress {
-    /// Returns `target` once every call has named it for its period.
+    /// Returns `target` once it has been the target without interruption for its `period`.
     fn plan_transfer(&mut self, target: Option<TransferTarget>) -> Option<TransferTarget> {
         let planned = self.planned_transfer.take().filter(|(planned, _)| Some(*planned) == target);
         let target = target?;
@@ -446,16 +449,17 @@ impl Converger {
 
         let action = view.next_action(row);
         let progress = self.progress.entry(id).or_default();
-        progress.occupied_since = (action == Action::Wait(OCCUPIED))
-            .then(|| progress.occupied_since.unwrap_or_else(Instant::now));
+        progress.blocked_since = (action == Action::Wait(BLOCKED))
+            .then(|| progress.blocked_since.unwrap_or_else(Instant::now));
         let cluster = &self.cluster;
         let is_gone = |voter: ReplicaId, node: u64| {
             cluster.status(node).is_some_and(|peer| !hosts(&peer.status, id, voter))
         };
-        let blocked_too_long = progress.occupied_since.is_some_and(|since| {
+        let must_unblock = progress.blocked_since.is_some_and(|since| {
             since.elapsed() >= BLOCKING_VOTER_TIMEOUT || view.is_blocking_voter_lost(row, is_gone)
         });
-        match if blocked_too_long { view.remove_blocking_voter(row) } else { action } {
+        let action = if must_unblock { view.remove_blocking_voter(row) } else { action };
+        match action {
             Action::Converged | Action::Wait(_)
                 if view.committed && self.cluster.avoids_leadership() =>
             {
@@ -509,7 +513,8 @@ impl Converger {
                         |metrics| metrics.current_term > term && metrics.current_leader.is_some(),
                         "a new leader",
                     );
-                    // The target removes this replica if the transfer was made for that purpose.
+                    // A shutdown counts as success: the new leader may already have removed this
+                    // replica.
                     let has_succeeded = match elected.await {
                         Ok(metrics) => metrics.current_leader == Some(to),
                         Err(error) => matches!(error, WaitError::ShuttingDown),
@@ -541,10 +546,12 @@ impl Converger {
         view: &LeaderView,
     ) -> Option<TransferTarget> {
         let network = self.cluster.network();
+        // Links count only for the system shard. A node whose count is unknown compares as equal.
         let broken_links =
             |node_id| network.broken_links(node_id).filter(|_| id == GroupId::SYSTEM);
-        let own = broken_links(self.cluster.node_id());
-        let compare_links = |node_id| broken_links(node_id).or(own).cmp(&own);
+        let own_broken_links = broken_links(self.cluster.node_id());
+        let compare_links =
+            |node_id| broken_links(node_id).or(own_broken_links).cmp(&own_broken_links);
         let can_take_over = |replica| replica != view.leader && view.could_lead(replica);
 
         let mut eligible = row.voters().filter(|voter| can_take_over(voter.replica));
@@ -553,6 +560,8 @@ impl Converger {
             return Some(TransferTarget { replica: voter.replica, period, cause: "broken link" });
         }
         let is_disk_low = self.cluster.groups().is_disk_low(self.cluster.node_id());
+        // Unless disk space is low, only the first candidate counts, and it may be the leader
+        // itself.
         let mut candidates = row.voters().filter(|voter| compare_links(voter.node_id).is_le());
         let replica =
             candidates.find(|voter| !is_disk_low || can_take_over(voter.replica))?.replica;
@@ -602,6 +611,7 @@ mod tests {
     use super::*;
     use crate::ReplicaAssignment;
 
+    /// Replica `n` is on node `10 + n`, here and in `view`.
     fn row(voters: &[u64], learners: &[u64]) -> PlacementRow {
         let assigned = |voter| {
             move |id: &u64| ReplicaAssignment {
@@ -838,7 +848,7 @@ mod tests {
         current.members.insert(7, 11);
         current.responsive.remove(&7);
         current.matching.remove(&7);
-        assert_eq!(current.next_action(&row), Action::Wait(OCCUPIED));
+        assert_eq!(current.next_action(&row), Action::Wait(BLOCKED));
         assert_eq!(current.remove_blocking_voter(&row), Action::LeaderTransfer(2));
         current.leader = 2;
         assert_eq!(current.remove_blocking_voter(&row), Action::ChangeVoters(set(&[2, 3])));

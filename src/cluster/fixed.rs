@@ -60,13 +60,17 @@ pub fn table(shards: u16, nodes: &[u64], replicas: u16) -> PlacementTable {
     let voters = usize::from(replicas).clamp(1, nodes.len());
     let next_replica = nodes.last().map_or(1, |last| last + 1);
     let row = move |group: GroupId| {
-        nodes.rotate_left(usize::from(group != GroupId::SYSTEM));
+        // Each data shard starts one node further on, which spreads the replicas and leaders.
+        if group != GroupId::SYSTEM {
+            nodes.rotate_left(1);
+        }
         let assigned = |(position, node): (usize, &u64)| ReplicaAssignment {
             replica: *node,
             node_id: *node,
             voter: position < voters,
             store_id: None,
         };
+        // Every node hosts the system shard, as a learner if not as a voter.
         let replica_count = if group == GroupId::SYSTEM { nodes.len() } else { voters };
         let replicas = nodes.iter().take(replica_count).enumerate().map(assigned).collect();
         (group, PlacementRow { epoch: 1, replicas, next_replica })

@@ -221,7 +221,7 @@ mod tests {
         node(&mut statuses, 1).groups[0].is_leader = false;
         assert_eq!(reasons(3, &statuses), "the shard has no leader");
         assert_eq!(reasons(9, &statuses), "");
-        // No node reports shard 0.
+        // No node reports shard 0, which is group 1.
         let blockers = stop_blockers(3, &fixed::table(1, &[1, 2, 3], 3), &healthy(3));
         let reason = "the shard has no leader".to_owned();
         assert_eq!(blockers, [StopBlocker { group: GroupId(1), reason }]);

@@ -46,6 +46,7 @@ pub fn read_store(store: &Store) -> Result<Option<ClusterId>, StoreError> {
     Ok(store.read_log(&Key::log_cluster_id())?.map(|row| ClusterId(row.id)))
 }
 
+/// The write that puts the ID into the store.
 pub fn to_write(id: ClusterId) -> LogWrite {
     LogWrite::put(Key::log_cluster_id(), Format::OLDEST, &ClusterIdRow { id: id.0 })
 }

@@ -88,7 +88,8 @@ fn to_write(row: &LineageRow) -> LogWrite {
 /// Whether the store still has the first `writes` writes, as they were during start `start_id`.
 fn includes(lineage: &peer::StoreLineage, start_id: u64, writes: u64) -> bool {
     let position = lineage.starts.iter().position(|start| start.start_id == start_id);
-    // An unknown start is legitimate only if it is older than all the listed ones.
+    // A start's writes end where the next start begins. An unknown start is legitimate only if it
+    // is older than all the listed ones.
     let next_start = lineage.starts.get(position.map_or(0, |position| position + 1));
     writes <= next_start.map_or(lineage.writes, |start| start.writes)
 }
@@ -127,7 +128,8 @@ impl Lineage {
         self.store(row).await
     }
 
-    /// A mark for a start that a crash erases would look like evidence, so the write comes first.
+    /// Makes `row` durable before it can be reported. If a crash erased a start that a peer has a
+    /// mark for, the mark would look like evidence of a loss.
     async fn store(&self, row: LineageRow) -> Result<(), GroupError> {
         self.writer.write_log(vec![to_write(&row)]).await.map_err(|error| {
             GroupError::cannot(GroupId::SYSTEM, "record this node's start", error)
@@ -214,7 +216,8 @@ impl Lineage {
         stores
     }
 
-    /// Advances the mark for a peer's store. A mark that proves a loss is kept.
+    /// Advances the mark for a peer's store. If the mark proves a loss, it stays as it is, and the
+    /// peer counts as rolled back.
     pub(crate) fn observe(&self, node_id: u64, lineage: &peer::StoreLineage) {
         let Some(start) = lineage.starts.last() else { return };
         let store_id = lineage.store_id;

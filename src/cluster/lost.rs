@@ -14,11 +14,12 @@
 //!     --> the node deletes the stale data and creates the new replica
 //! ```
 //!
-//! An old snapshot is detected from a peer's write mark. The [gate](boomerang_raft::gate) stays
-//! closed at startup until one round of status requests has reached a peer, so the node casts no
-//! vote before then. If the whole cluster is starting, it also waits a while for the other peers. A
-//! snapshot that is newer than all marks is detected when a leader's heartbeat refers to an entry
-//! that the replica has acknowledged and no longer has. One that is detected too late can
+//! An old snapshot is detected from a peer's *write mark*, which records how far the peer has seen
+//! this store's writes advance. The [gate](boomerang_raft::gate), which keeps the node out of Raft,
+//! stays closed at startup until one round of status requests has reached a peer, so the node casts
+//! no vote before then. If the whole cluster is starting, it also waits a while for the other
+//! peers. A snapshot that is newer than all marks is detected when a leader's heartbeat refers to
+//! an entry that the replica has acknowledged and no longer has. One that is detected too late can
 //! [fork](boomerang_raft::history) a shard.
 //!
 //! Only a group with a leader gets new replicas. A group whose quorum is lost keeps its row and its
@@ -49,8 +50,8 @@ use crate::{Cluster, PlacementRow, PlacementTable, ReplicaAssignment};
 const MONITOR_INTERVAL: Duration = Duration::from_secs(1);
 /// Retry interval while the node waits for a first peer, or for a new system shard replica.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
-/// How long a node waits for all its peers if none of them takes part in Raft yet. The one that is missing
-/// may be the only one that can expose an old snapshot.
+/// How long a node waits for all its peers if none of them takes part in Raft yet. The one that is
+/// missing may be the only one that can expose an old snapshot.
 const COLD_START_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// What a node does when its store turns out to have lost state.
@@ -62,8 +63,8 @@ pub enum OnLoss {
     Stop,
 }
 
-/// Checks the store against the reachable peers. Then spawns
-/// into `tasks` the loop that keeps checking. The known peers must already be set in `cluster`.
+/// Checks the store against the reachable peers. Then spawns into `tasks` the loop that keeps
+/// checking. The known peers must already be set in `cluster`.
 pub async fn start(
     cluster: &Cluster,
     clock: &Arc<dyn Clock>,
@@ -145,14 +146,15 @@ fn missing_peers(cluster: &Cluster) -> BTreeSet<u64> {
     known.filter(|node| cluster.node(*node).is_some() && cluster.status(*node).is_none()).collect()
 }
 
+/// Whether the whole cluster is starting, and this node should still wait for missing peers.
 fn awaits_peers(cluster: &Cluster) -> bool {
     cluster.uptime() < COLD_START_TIMEOUT
         && !cluster.recent_statuses().values().any(|peer| peer.status.is_verified)
         && !missing_peers(cluster).is_empty()
 }
 
-/// Makes sure that a [fork](boomerang_raft::history) would be noticed, whether a peer has been
-/// rolled back, or this store has been and only a missing node can tell.
+/// Makes sure that a [fork](boomerang_raft::history) would be noticed in two cases: a peer has been
+/// rolled back, or this store may have been and only a missing peer could tell.
 async fn guard_against_forks(cluster: &Cluster) {
     let missing = &missing_peers(cluster);
     let rolled_back = &cluster.lineage().rolled_back_peers();
@@ -380,14 +382,14 @@ mod tests {
         [(GROUP, PlacementRow { epoch: 1, replicas, next_replica: 4 })].into()
     }
 
-    fn empty(node_id: u64, store_id: u64) -> NodeStatus {
+    fn without_replicas(node_id: u64, store_id: u64) -> NodeStatus {
         let lineage = Some(StoreLineage { store_id, ..Default::default() });
         NodeStatus { node_id, lineage, ..Default::default() }
     }
 
     fn intact(node_id: u64, is_leader: bool) -> NodeStatus {
         let group = GroupStatus { group: 1, replica: node_id, is_leader, ..Default::default() };
-        NodeStatus { groups: vec![group], ..empty(node_id, node_id) }
+        NodeStatus { groups: vec![group], ..without_replicas(node_id, node_id) }
     }
 
     fn cluster(reported: [NodeStatus; 3]) -> (Nodes, Statuses) {
@@ -407,16 +409,16 @@ mod tests {
         let rebuilt = ReplicaAssignment { store_id: Some(NO_STORE), ..assigned };
         let marked = NodeStatus {
             lost_replicas: vec![LostReplica { group: 1, replica: 3, last_log_id: None }],
-            ..empty(3, 3)
+            ..without_replicas(3, 3)
         };
         for (case, status, assigned, expected) in [
             ("hosted", intact(3, false), assigned, false),
-            ("not created yet", empty(3, 3), assigned, false),
+            ("not created yet", without_replicas(3, 3), assigned, false),
             ("starting", NodeStatus::default(), assigned, false),
-            ("new store", empty(3, 30), assigned, true),
+            ("new store", without_replicas(3, 30), assigned, true),
             ("marked", marked, assigned, true),
             ("rebuilt row, hosted", intact(3, false), rebuilt, false),
-            ("rebuilt row, not hosted", empty(3, 3), rebuilt, true),
+            ("rebuilt row, not hosted", without_replicas(3, 3), rebuilt, true),
         ] {
             assert_eq!(is_lost(&status, GROUP, &assigned), expected, "{case}");
         }
@@ -424,7 +426,8 @@ mod tests {
 
     #[test]
     fn lost_replica_gets_new_id_on_same_node() {
-        let (mut nodes, statuses) = cluster([intact(1, true), intact(2, false), empty(3, 30)]);
+        let (mut nodes, statuses) =
+            cluster([intact(1, true), intact(2, false), without_replicas(3, 30)]);
         let mut row = table().remove(&GROUP).unwrap();
         row.replicas[0] =
             ReplicaAssignment { replica: 4, node_id: 3, voter: true, store_id: Some(30) };
@@ -447,13 +450,14 @@ mod tests {
         let mut leader = intact(1, true);
         leader.groups[0].members =
             vec![GroupMember { replica: 4, node_id: 3, voter: true, ..Default::default() }];
-        let (nodes, statuses) = cluster([leader, intact(2, false), empty(3, 31)]);
+        let (nodes, statuses) = cluster([leader, intact(2, false), without_replicas(3, 31)]);
         assert!(replacements(&table(), &nodes, &statuses).is_empty());
     }
 
     #[test]
     fn group_with_lost_quorum_is_reported_and_left_alone() {
-        let (nodes, statuses) = cluster([intact(1, false), empty(2, 20), empty(3, 30)]);
+        let (nodes, statuses) =
+            cluster([intact(1, false), without_replicas(2, 20), without_replicas(3, 30)]);
         assert!(replacements(&table(), &nodes, &statuses).is_empty());
         assert_eq!(lost_quorums(&table(), &statuses), [GROUP]);
     }

@@ -56,7 +56,8 @@ const STOPPING_HEADER: &str = "boomerang-stopping";
 /// By node ID.
 pub(crate) type Statuses = BTreeMap<u64, Arc<peer::NodeStatus>>;
 
-/// Serves status, digest and outcome requests from peers. Cheap to clone.
+/// Serves status, digest and outcome requests from peers, and the operator commands that they
+/// forward. Cheap to clone.
 #[derive(Clone)]
 pub struct NodesService {
     cluster: Cluster,
@@ -282,8 +283,8 @@ pub async fn poll_peers(cluster: Cluster, clock: Arc<dyn Clock>) {
             let clock = clock.clone();
             async move { poll_peers_once(&cluster, &*clock).await }
         });
-        // A round that takes longer continues in the background. Other nodes rely on how often they
-        // are polled, so that must not depend on this node's failover timeout.
+        // A round that outlasts `RESPONSE_TIMEOUT` continues in the background. Other nodes rely on
+        // how often they are polled, so that must not depend on this node's failover timeout.
         let finished = async {
             while let Some(round) = rounds.join_next().await {
                 assert!(!round.is_err_and(|error| error.is_panic()), "a status poll has panicked");
@@ -426,14 +427,15 @@ async fn poll_peer(cluster: &Cluster, clock: &dyn Clock, node_id: u64) -> bool {
     }
 }
 
-/// Takes over what a peer's status says about the cluster and about this node.
+/// Updates this node's view from a peer's status. Stops the node if it cannot read the format that
+/// the peer writes.
 fn learn_from(cluster: &Cluster, status: &peer::NodeStatus) {
     let written_format = Format(u8::try_from(status.written_format).unwrap_or(u8::MAX));
     if let Err(error) = cluster.groups().formats().check(written_format) {
         cluster.groups().fail(&error);
     }
-    // Until this node has joined a cluster, the peer may be of another one. Its terms could then be
-    // higher, and the hints would never be replaced.
+    // Until this node has joined a cluster, the peer may belong to another one. Its terms could
+    // then be higher, and its leader hints would never be replaced.
     if has_cluster_id(status, cluster.id()) {
         for group in status.groups.iter().filter(|group| group.leader_node != 0) {
             let Ok(id) = u16::try_from(group.group).map(GroupId) else { continue };

@@ -1,4 +1,5 @@
-//! Starts placement in one of its three modes.
+//! Starts placement, which decides the nodes that host each group, in one of three modes: a single
+//! node, a fixed list of peers, or etcd. Also checks that a data directory belongs to the cluster.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -350,7 +351,8 @@ async fn wait_for_registration(
             tracing::warn!("etcd is not responding, starting with the cached placement");
             return Ok(());
         }
-        if !std::mem::replace(&mut is_logged, true) {
+        if !is_logged {
+            is_logged = true;
             tracing::info!("waiting for etcd to register this node");
         }
     }

@@ -1,5 +1,7 @@
 //! The placement planner: a pure function from the current table and node states to row changes.
 //!
+//! A group's *row* lists its replicas and their nodes. The first voter is the preferred leader.
+//!
 //! Each call moves a few groups one step. The caller stores the changed rows and calls again as the
 //! groups converge. When nothing can be improved, the planner returns no changes.
 //!
@@ -394,14 +396,16 @@ impl<'a> Planner<'a> {
         let staying_count = voters.iter().filter(|node| self.is_viable(group, **node)).count();
         let leaving_nodes = || voters.iter().copied().filter(|node| !self.is_viable(group, *node));
         // Remove voters on down nodes first, so that a shrinking group keeps its live voters.
-        let drained_node = leaving_nodes()
+        let draining_node = leaving_nodes()
             .filter(|node| self.draining(*node))
             .min_by_key(|node| self.alive(*node));
-        let has_replacement = staying_count >= self.replicas.min(count_before)
-            || (drained_node.is_some() && staying_count >= desired_count);
+        let drained_node = draining_node.filter(|_| staying_count >= desired_count);
+        // A voter on a lost or occupied node must have been replaced, unless a drain shrinks the
+        // group anyway.
+        let may_remove_lost =
+            staying_count >= self.replicas.min(count_before) || drained_node.is_some();
         let lost_node =
-            leaving_nodes().find(|node| !self.draining(*node)).filter(|_| has_replacement);
-        let drained_node = drained_node.filter(|_| staying_count >= desired_count);
+            leaving_nodes().find(|node| !self.draining(*node)).filter(|_| may_remove_lost);
         let surplus_node = || {
             (leaving_nodes().next().is_none() && staying_count > desired_count)
                 .then(|| self.least_useful(group, &voters))

@@ -215,7 +215,8 @@ impl Cluster {
         *self.inner.member_poll.write() = Some((node_id, Instant::now()));
     }
 
-    /// See [`boomerang_wire::peer::NodeStatus::polled_by_member`].
+    /// The member that has polled this node recently, or 0 if none has. `None` while it is too
+    /// early to tell. See [`boomerang_wire::peer::NodeStatus::polled_by_member`].
     pub(crate) fn polled_by_member(&self) -> Option<u64> {
         let member_poll = *self.inner.member_poll.read();
         match member_poll {
@@ -490,7 +491,7 @@ impl Cluster {
             .or_else(|| self.failed_index(group, self.raft_leader(group)?))
     }
 
-    /// Why [`Self::leader`] is `None`, to follow "the shard".
+    /// Why [`Self::leader`] is `None`, as the end of a sentence that starts with "the shard".
     pub fn why_no_leader(&self, group: GroupId) -> &'static str {
         if self.stopped_at(group).is_some() { "has stopped" } else { "has no leader" }
     }
@@ -520,8 +521,9 @@ impl Cluster {
         // hung, so that it cannot store a vote.
         if !local.follows() || self.progress().stall.is_some() {
             let hint = self.inner.leader_hints.read().get(&group).copied();
-            if hint.is_some_and(|hint| hint.node_id != self.node_id() && hint.term >= local.term())
-            {
+            let is_usable =
+                |hint: LeaderHint| hint.node_id != self.node_id() && hint.term >= local.term();
+            if hint.is_some_and(is_usable) {
                 return hint;
             }
         }

@@ -71,7 +71,7 @@ pub(crate) fn follow_forks(cluster: &Cluster, status: &peer::NodeStatus) {
     }
 }
 
-/// Runs until dropped.
+/// Repairs stopped replicas in the groups that this node leads. Runs until dropped.
 pub(crate) async fn run(cluster: Cluster) {
     let mut backoff = RestartBackoff::default();
     let mut repairs = JoinSet::new();
@@ -91,7 +91,7 @@ pub(crate) async fn run(cluster: Cluster) {
             }
             let target = match &failure {
                 Some(failure) => voter_past(&group, failure, statuses).map(|(replica, _)| replica),
-                // Until then, this leader may still turn out to have diverged.
+                // Until it has applied an entry of its term, this leader may have diverged.
                 None if !group.has_applied_in(term) => None,
                 None => stopped_follower(&group, statuses),
             };
@@ -118,7 +118,8 @@ pub(crate) async fn run(cluster: Cluster) {
     }
 }
 
-/// Leadership may have moved since the entry was proposed, for example while it hung.
+/// If the entry failed on its proposer, no client got a reply, so records that in the log. The
+/// proposer may be another node, because leadership can move while an entry hangs.
 async fn record_if_unacknowledged<'a>(
     cluster: &Cluster,
     group: &Group,
@@ -141,6 +142,7 @@ fn voter_past<'a>(
 ) -> Option<(ReplicaId, u64)> {
     let needed_index = match failure.cause {
         Cause::SkipPending | Cause::Forked(_) => return None,
+        // Any voter that has not diverged is better.
         Cause::Diverged(_) => 0,
         Cause::Failed(_) | Cause::Hung(_) => failure.entry.index,
     };

@@ -260,6 +260,7 @@ async fn fetch_digest(
 fn due_groups(cluster: &Cluster, bytes_per_second: u64, uptime: Duration) -> Vec<GroupId> {
     let comparisons = cluster.comparisons();
     let bytes: u64 = comparisons.all().iter().map(|known| known.bytes.max(CHARGED_BYTES_MIN)).sum();
+    // Capping the age at the uptime makes every comparison from before this start due.
     let age_max = scrub::period(bytes, bytes_per_second).min(uptime);
     let mut due = Vec::new();
     for group in cluster.groups().all() {

@@ -27,7 +27,7 @@ use crate::propose::calendar::Calendar;
 use crate::propose::planner::{PlanInput, plan_occurrence};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// An advance of the virtual clock waits for the review.
+/// Replaces [`POLL_INTERVAL`] under a virtual clock, because advancing it waits for the review.
 const VIRTUAL_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Number of tasks reviewed per proposal.
 const PAGE_TASKS: usize = 256;
@@ -62,6 +62,7 @@ fn pending_review(group: GroupId, deps: &DispatchDeps) -> Result<Option<Review>,
     let stored = Key::review(group).read(&deps.store)?.unwrap_or_default();
     let migration = Key::owned(group).read(&deps.store)?.map_or(0, |owned| owned.last_migration);
     match next_review(stored, revision, migration) {
+        // The stored review is unfinished. A new one first proposes only its revision.
         Some(progress) if progress == stored => {
             blocking::in_place(|| review_page(group, deps, stored)).map(Some)
         }

@@ -3,8 +3,8 @@
 //! which keeps it from filling the disk. Beyond it, the clients that have the most lose their
 //! oldest dead letters.
 //!
-//! A dead letter whose copy has not been delivered is neither removed nor counted toward the limit.
-//! Otherwise an outage of the dead-letter URL would lose dead letters.
+//! A dead letter whose copy has not been delivered to its dead-letter URL is neither removed nor
+//! counted toward the limit. Otherwise an outage of that URL would lose dead letters.
 //!
 //! The server log, the audit log and the metrics `dead_letters_limit_usage_ratio` and
 //! `dead_letters_retention_usage_ratio` warn before any removal. The check runs once a minute, so a
@@ -156,7 +156,8 @@ impl DeadLetterLimits {
             .max(percent(usage.dead_letter_bytes, self.bytes))
     }
 
-    /// The highest limits per client that keep these clients together within `self`.
+    /// The highest limits per client that keep these clients together within `self` (max-min
+    /// fairness). A limit is `u64::MAX` if their total is within it already.
     fn per_client(self, clients: &[(Owner, UsageRow)]) -> Self {
         let limit = |mut remaining: u64, amount: fn(&UsageRow) -> u64| {
             let mut amounts: Vec<u64> = clients.iter().map(|(_, usage)| amount(usage)).collect();
@@ -333,6 +334,7 @@ impl DeadLetterExpiry {
         Ok(!self.excess_from.is_empty())
     }
 
+    /// Returns whether the removal was committed. `owner` is the key in `removals`.
     async fn remove(
         &mut self,
         deps: &DispatchDeps,

@@ -133,7 +133,8 @@ impl DiskGuard {
         let mut headroom = self.headroom;
         for reserve in [&mut self.startup_reserve, &mut self.reserve] {
             // Leave a margin, so that the reserve does not make the disk nearly full again.
-            if !reserve.is_held() && !needs_space && (1..headroom / 2).contains(&reserve.bytes()) {
+            let fits = reserve.bytes() > 0 && reserve.bytes() < headroom / 2;
+            if !reserve.is_held() && !needs_space && fits {
                 headroom -= reserve.bytes();
                 if let Err(error) = reserve.restore() {
                     tracing::debug!(%error, "cannot restore the disk reserve");

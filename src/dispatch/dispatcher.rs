@@ -128,7 +128,7 @@ async fn dispatch(
     mut receiver: mpsc::UnboundedReceiver<DispatchMessage>,
     deps: &Arc<DispatchDeps>,
 ) {
-    let mut dispatcher = dispatcher(group.id, term, deps);
+    let mut dispatcher = new_dispatcher(group.id, term, deps);
     let mut messages = Vec::with_capacity(MESSAGE_BATCH_MAX);
     while receiver.recv_many(&mut messages, MESSAGE_BATCH_MAX).await > 0 {
         let result = if dispatcher.may_dispatch(group.leads(LEASE_MARGIN)) {
@@ -177,6 +177,7 @@ async fn suspend_until_lease(
     ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         dispatcher.requeue_all(messages);
+        // Requeueing produces no follow-up work.
         while dispatcher.run_next()?.is_some() {}
         tokio::select! {
             biased;
@@ -198,7 +199,7 @@ async fn suspend_until_lease(
     Ok(())
 }
 
-fn dispatcher(group: GroupId, term: u64, deps: &DispatchDeps) -> Dispatcher {
+fn new_dispatcher(group: GroupId, term: u64, deps: &DispatchDeps) -> Dispatcher {
     let context = DispatcherContext {
         leader_state: deps.leader_state.clone(),
         clock: deps.clock.clone(),
@@ -220,9 +221,9 @@ fn run_actions(
     let mut batch = Vec::new();
     // Shutdown must also wait for attempts that have started but are not spawned yet.
     let _tracked = deps.deliveries.token();
-    let running = deps.leader_state.activity().batches.begin();
+    let progress = deps.leader_state.activity().batches.begin();
     while let Some(follow_up) = dispatcher.run_next()? {
-        running.advance();
+        progress.advance();
         match follow_up {
             FollowUp::Nothing => {}
             FollowUp::Deliver(outgoing) if outgoing.job.is_some() => {
@@ -332,7 +333,7 @@ async fn park(group: GroupId, namespace: NamespaceId, request: Park, deps: Arc<D
     else {
         return;
     };
-    // A request that was retried is also stale if its first try has parked the task.
+    // Add the backlog even after `Stale`: an earlier try of this request may have parked the task.
     let destination = DestinationId { namespace, name: request.destination };
     let key = Key::parked(group, &destination, due_ms, id);
     deps.leader_state.gates().add_backlog(&destination, group, term, key.into(), 1);
@@ -357,7 +358,7 @@ async fn fail_unsent(
     deps: Arc<DispatchDeps>,
 ) {
     let _panic_guard = deps.groups.panic_guard("unsent attempt settlement");
-    let mut dispatcher = dispatcher(group, term, &deps);
+    let mut dispatcher = new_dispatcher(group, term, &deps);
     for waiters in waiters.chunks(UNSENT_BATCH_MAX) {
         let guard = deps.leader_state.fail_unsent_lock.lock().await;
         // The remaining tasks become due again on the next leader or after a restart.

@@ -245,21 +245,22 @@ impl NamespaceQueue {
     /// Picks the next queue that may dispatch a task now, and takes the tokens for that task.
     /// Returns its position in the rotation.
     fn acquire(&self, throttle: &mut BurstThrottle) -> Option<usize> {
-        let first_id = self.rotation[0];
+        // Only the namespace bits of this ID are used.
+        let any_id = self.rotation[0];
         let now = Duration::from_millis(throttle.now_ms);
         let has_token = throttle.bucket.wait(throttle.rate, now).is_none();
-        let is_throttled =
-            self.backlog.can_be_throttled() && throttle.throttles_namespace(first_id);
-        if is_throttled && !has_token {
+        let is_namespace_throttled =
+            self.backlog.can_be_throttled() && throttle.throttles_namespace(any_id);
+        if is_namespace_throttled && !has_token {
             return None;
         }
         let is_client_throttled = |queue_id: &u32| {
             throttle.throttles_client(*queue_id) && self.queues[queue_id].backlog.can_be_throttled()
         };
         let position = self.rotation.iter().position(|id| has_token || !is_client_throttled(id))?;
-        let needs_token = is_throttled || is_client_throttled(&self.rotation[position]);
-        if throttle.limits_namespace(first_id) {
-            let bucket = throttle.namespace_buckets.entry(first_id >> NAMESPACE_SHIFT).or_default();
+        let needs_token = is_namespace_throttled || is_client_throttled(&self.rotation[position]);
+        if throttle.limits_namespace(any_id) {
+            let bucket = throttle.namespace_buckets.entry(any_id >> NAMESPACE_SHIFT).or_default();
             if !bucket.try_take(throttle.rate, now) {
                 return None;
             }
@@ -335,6 +336,7 @@ impl FairQueue {
         capacity: usize,
         throttle: &mut BurstThrottle,
     ) -> Vec<(InstantMs, ItemId)> {
+        // Bypass the queues if no task has to wait.
         if self.is_empty()
             && due.len() <= capacity
             && !due.iter().any(|(_, timer)| throttle.limits_namespace(timer.queue_id))

@@ -1,4 +1,4 @@
-//! Applies quotas to the occurrences of recurring tasks, which no request announces.
+//! Applies quotas to the occurrences of recurring tasks, which start without a client request.
 //!
 //! An occurrence that a quota does not allow is [postponed](boomerang_shard::Postpone) in the
 //! replicated state, so it needs no memory while it waits. Each postponement is a write. The new
@@ -50,22 +50,24 @@ struct Meter {
     limits: OccurrenceLimits,
     bucket: TokenBucket,
     /// The last of the spaced-out due times, since the Unix epoch.
-    last_turn: Duration,
+    last_due: Duration,
 }
 
 impl Meter {
+    /// Without a limit, the interval is zero, so the bucket never runs out.
     fn rate(&self) -> Rate {
         let Some(limit) = self.limits.per_second else { return Rate::new(1, Duration::ZERO) };
         let limit = u32::try_from(limit).unwrap_or(u32::MAX).max(1);
         Rate::new(limit, Duration::from_secs(1) / limit)
     }
 
+    /// The occurrence's new due time, or `None` if it may start now.
     fn postpone_until(&mut self, occurrence: DueOccurrence, now: Duration) -> Option<Duration> {
         let OccurrenceLimits { is_over_quota, has_too_many_tasks, .. } = self.limits;
         let rate = self.rate();
         // The clock may have been set back.
         self.bucket.full_at = self.bucket.full_at.min(now + rate.tolerance + rate.interval);
-        let (spacing, delay_ms) =
+        let (spacing, delay_ms_min) =
             if is_over_quota || (has_too_many_tasks && occurrence.becomes_child_task) {
                 let backoff_ms = occurrence.late_ms.clamp(BACKOFF_MS_MIN, BACKOFF_MS_MAX);
                 (rate.interval.max(SPACING_MIN), backoff_ms)
@@ -74,8 +76,8 @@ impl Meter {
             } else {
                 return None;
             };
-        self.last_turn = (self.last_turn.max(now) + spacing).min(now + POSTPONE_MAX);
-        Some(self.last_turn.max(now + Duration::from_millis(delay_ms)))
+        self.last_due = (self.last_due.max(now) + spacing).min(now + POSTPONE_MAX);
+        Some(self.last_due.max(now + Duration::from_millis(delay_ms_min)))
     }
 }
 

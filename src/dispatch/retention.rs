@@ -44,7 +44,7 @@ pub(crate) async fn run(
     group: GroupId,
     deps: &Arc<DispatchDeps>,
 ) -> Result<Infallible, StoreError> {
-    let mut from = Key::first();
+    let mut idempotency_from = Key::first();
     let mut dead_letters = DeadLetterExpiry::new(group, deps);
     let mut runs_from = None;
     let mut history_monitor = HistoryLimitMonitor::new(group);
@@ -60,11 +60,11 @@ pub(crate) async fn run(
         if !Arc::ptr_eq(&owned, &now_owned) {
             // Rows of slots that migrated to this shard may sort before the scan position, so
             // restart the scans.
-            from = Key::first();
+            idempotency_from = Key::first();
             dead_letters.restart_scan();
             owned = now_owned;
         }
-        let expired_data = blocking::in_place(|| find_expired(group, deps, &mut from))?;
+        let expired_data = blocking::in_place(|| find_expired(group, deps, &mut idempotency_from))?;
         let more_expired = match expired_data {
             None => false,
             Some(prune) => {
@@ -101,7 +101,7 @@ pub(crate) async fn run(
     }
 }
 
-/// Finds the first row of the due-time index, and the first that is not parked. Returns `None` if
+/// Finds the first row of the due-time index, and the first that has a timer. Returns `None` if
 /// both are due less than `min_gap_ms` after the starts that the shard has recorded for them.
 pub(crate) fn probe_index_start(
     group: GroupId,

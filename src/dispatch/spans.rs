@@ -1,4 +1,8 @@
 //! The spans of task attempts, workflow steps and workflow runs.
+//!
+//! An attempt has two spans: its *wait*, from the due time until dispatch, and the attempt itself.
+//! A [`Position`] is a span's place in a trace. Span IDs are derived from a [`SpanKey`], so every
+//! leader computes the same ones. Each occurrence of a recurring task starts its own trace.
 
 use boomerang_base::trace::{Position, Sampler, Span, SpanKey, SpanKind, TraceContext, Tracer};
 use boomerang_callback::OriginName;
@@ -115,6 +119,7 @@ fn wait_position(
         _ => boomerang_shard::delivered_due(task, cursor),
     };
     let occurrence_key = SpanKey::new(*id).with(occurrence).with(first_due_ms);
+    // Attempt numbers start at 1.
     let first_wait = occurrence_key.with(1).wait();
     let key = occurrence_key.with(attempt.into());
     let first = if is_repeat {

@@ -186,7 +186,8 @@ async fn read_ahead(
 ) -> Result<(), StoreError> {
     let window_ms = deps.leader_state.settings().window_ms;
     loop {
-        let until: WindowBound = (deps.clock.now_ms() + window_ms, None);
+        let until_ms = deps.clock.now_ms() + window_ms;
+        let until: WindowBound = (until_ms, None);
         // The limit is checked only between chunks.
         let limit = deps.leader_state.in_term(group, term, |led| led.timer_limit());
         let rows_max = limit.clamp(2, ROWS_PER_CHUNK);
@@ -197,7 +198,8 @@ async fn read_ahead(
         let mut is_full = load(loader, deps).await? == LoadStatus::Full;
         // Load more once half of the window has elapsed. Sleep in short intervals, because Tokio's
         // timers stop while the machine is suspended but the wall clock does not.
-        while !is_full && deps.clock.now_ms() + window_ms / 2 < until.0 {
+        while !is_full && deps.clock.now_ms() + window_ms / 2 < until_ms {
+            // The window shrinks when the wheel fills up. A clock jump sends this signal too.
             is_full = tokio::time::timeout(POLL_INTERVAL, signals.shrunk.notified()).await.is_ok();
         }
         // If the wheel has reached the timer limit, wait until some timers have left it.
@@ -216,8 +218,9 @@ async fn refill(
     signals: &WindowSignals,
 ) -> Result<(), StoreError> {
     let leader_state = &deps.leader_state;
+    let has_overflow = || leader_state.in_term(group, term, |led| !led.overflow.is_empty());
     loop {
-        while !leader_state.in_term(group, term, |led| !led.overflow.is_empty()) {
+        while !has_overflow() {
             signals.overflowed.notified().await;
         }
         let now_ms = deps.clock.now_ms();
@@ -225,7 +228,7 @@ async fn refill(
             for namespace in leader_state.in_term(group, term, |led| led.overflow.delayed(now_ms)) {
                 deps.timers.count_wait(Tenant::Namespace(namespace));
             }
-            // Each check visits all timers. With a higher limit, they also last longer.
+            // Each check visits all timers, so wait a microsecond per timer that the limit allows.
             let limit = leader_state.in_term(group, term, |led| led.timer_limit());
             let interval = Duration::from_micros(limit as u64);
             tokio::time::sleep(interval.clamp(REFILL_INTERVAL_MIN, POLL_INTERVAL)).await;
@@ -322,7 +325,8 @@ impl WindowLoader {
             .start_at(self.from.clone());
         let mut timers = Vec::new();
         range.visit(store, |key, row| {
-            if !row.lacks_timer && self.namespace.is_none_or(|key| key == row.namespace.into()) {
+            let is_wanted = self.namespace.is_none_or(|wanted| wanted == row.namespace.into());
+            if !row.lacks_timer && is_wanted {
                 let owner = Owner { client: row.client, namespace: row.namespace };
                 let queue = DueQueue { owner, subqueue: row.subqueue };
                 timers.push((key.due_ms, Timer::new(key.id, queue)));

@@ -115,6 +115,7 @@ pub(crate) async fn prune_expired(
     Ok(join_all(proposals).await.iter().any(Result::is_ok))
 }
 
+/// Whether a retry of the parent run could resume this failed or cancelled child run.
 async fn may_be_resumed(deps: &DispatchDeps, RunRow { spec, progress }: &RunRow) -> bool {
     let is_stopped =
         progress.phase == Phase::Ended && progress.verdict != Some(StepState::Succeeded);

@@ -313,6 +313,7 @@ fn run_until_stopped(
         }
         Err(error) => fail(error.into()),
     };
+    // Do not wait indefinitely for a thread that is stuck applying an entry.
     if boomerang_raft::is_applying() {
         runtime.shutdown_timeout(std::time::Duration::from_secs(2));
     }
@@ -438,7 +439,8 @@ async fn run(settings: Settings) -> Result<Stopped, NodeError> {
     tracing::info!(for_repair = corruption.as_ref().map(|_| true), "stopping");
     shutdown.requested.cancel();
     let stopped = Box::pin(node.stop()).await;
-    // After a signal, the node may stay down for long. By then its store may be needed.
+    // Skip the repair after a stop signal. The node may then stay down for long, and by the time it
+    // returns, its store may be needed.
     let Some(reason) = corruption.filter(|_| signalled.now_or_never().is_none()) else {
         return stopped.map(|()| Stopped::Exit);
     };

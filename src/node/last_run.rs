@@ -1,4 +1,5 @@
-//! Records when the node last ran, and holds its clock if it starts implausibly long after that.
+//! Records when the node last ran, and *holds* its clock if it starts implausibly long after that:
+//! it distrusts the system clock, and pauses delivery.
 //!
 //! A node with peers compares its clock with theirs. A node without peers has only its last run to
 //! compare with. The shards' timestamps cannot tell when that was, because an idle node writes

@@ -52,6 +52,7 @@ fn lowest_cgroup_limit(memberships: &str, root: &Path) -> Option<usize> {
         let (_, membership) = line.split_once(':')?;
         let (controller, path) = membership.split_once(":/")?;
         let names: &[&str] = match controller {
+            // cgroup v2 names no controller.
             "" => &["memory.max", "memory.high"],
             "memory" => &["memory.limit_in_bytes"],
             _ => continue,

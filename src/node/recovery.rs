@@ -75,10 +75,11 @@ impl StoreOpener {
             }
             result => result?,
         };
-        let is_accepted = self.accept_data_loss && matches!(defect, Some(Defect::LostWrites(_)));
+        let is_loss_accepted =
+            self.accept_data_loss && matches!(defect, Some(Defect::LostWrites(_)));
         match &defect {
             None => {}
-            Some(Defect::LostWrites(reason)) if is_accepted => tracing::error!(
+            Some(Defect::LostWrites(reason)) if is_loss_accepted => tracing::error!(
                 reason,
                 "store is corrupt; continuing with the remaining data, acknowledged writes may be \
                  lost"
@@ -94,7 +95,7 @@ impl StoreOpener {
         let is_new = unopened.is_empty();
         let store = unopened.open(self.limits)?.with_formats(formats);
         let store = store.with_sync_marker(&sync_marker_path(&self.path))?;
-        if is_new || is_accepted {
+        if is_new || is_loss_accepted {
             let has_peers = self.placement != Placement::SingleNode;
             let mut writes = consistency::accept_loss_writes(&store, self.node_id, has_peers)?;
             // Without a lineage, the store gets a new ID.
@@ -212,7 +213,7 @@ impl StoreOpener {
         }
     }
 
-    /// For a node that cannot rebuild its store.
+    /// For a node that cannot rebuild its store. `can_accept`: `--accept-data-loss` would help.
     fn advice(&self, can_accept: bool) -> &'static str {
         match self.placement {
             Placement::SingleNode if can_accept => {

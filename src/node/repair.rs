@@ -131,7 +131,7 @@ fn directory_bytes(dir: &Path) -> io::Result<u64> {
 /// Replaces this process with a new one that has the same PID, arguments and environment. Returns
 /// only if that fails.
 pub(crate) fn restart_process() -> io::Error {
-    // The link works even if the binary has been deleted or replaced, but renames the process.
+    // `/proc/self/exe` works even if the binary has been deleted, but changes the process's name.
     let program = std::env::current_exe().ok().filter(|path| path.exists());
     let mut command = Command::new(program.unwrap_or_else(|| "/proc/self/exe".into()));
     let mut args = std::env::args_os();

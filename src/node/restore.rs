@@ -143,8 +143,8 @@ fn import_rows(
     Ok(())
 }
 
-/// Only an administrator can resume delivery, and a generated password was lost with the old data
-/// directory.
+/// Replaces the admin password, if one is given. Only an administrator can resume delivery, and a
+/// generated password was lost with the old data directory.
 fn set_admin_password(
     store: &Store,
     format: Format,
@@ -183,6 +183,7 @@ fn add_audit_entry(
     Ok(())
 }
 
+/// Makes this node the only member of every group, in a cluster with a new ID.
 fn adopt(
     store: &Store,
     manifest: &Manifest,

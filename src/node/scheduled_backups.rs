@@ -141,9 +141,9 @@ impl BackupScheduler {
         let now_ms = self.service.now_ms();
         let system_shard = self.groups.get(GroupId::SYSTEM);
         let is_leader = system_shard.and_then(|group| group.leads(Duration::ZERO)).is_some();
-        // A predecessor has stopped taking backups. Later ones come from `boomtool` or from another
-        // cluster with this name, and could postpone this cluster's first backup forever. A drained
-        // node does not know the origin, so only the leader ignores them.
+        // The leader ignores backups of other origins that were taken after it started. They are
+        // from `boomtool` or from another cluster with this name, and could postpone this cluster's
+        // first backup forever. Other nodes count them, because a drained one has no known origin.
         let others_until_ms = if is_leader { up_since_ms } else { InstantMs::MAX };
         let last_ms = last_backup_ms(&entries, &self.cluster, &origin, now_ms, others_until_ms);
         let last_ms = last_ms.max(*started_ms);
@@ -209,6 +209,7 @@ fn last_backup_ms(
     let newest = candidates
         .filter(|(is_own, taken_ms)| *is_own || *taken_ms <= others_until_ms)
         .filter(|(_, taken_ms)| !is_future_dated(*taken_ms, now_ms))
+        // `is_own` sorts first, so any own backup beats all others.
         .max();
     newest.map_or(0, |(_, taken_ms)| taken_ms)
 }

@@ -328,6 +328,7 @@ impl Settings {
                 "cannot be used with --peers, because the loss could spread to the other nodes",
             ));
         }
+        // Only validates the priority.
         flags.dispatch.timer_thread_priority.map(allowed_priority).transpose()?;
         let peer_addr = resolve_address("--peer-addr", &flags.peer_addr)?;
         let advertise_host = non_empty(flags.advertise_host);
@@ -383,8 +384,9 @@ impl Settings {
             setting_views: Arc::new([]),
         };
         flags.memory.fit(&mut settings)?;
-        for (flag, address) in settings.listeners() {
-            if !(settings.dev_mode && flags.insecure_no_auth) {
+        let may_listen_anywhere = settings.dev_mode && flags.insecure_no_auth;
+        if !may_listen_anywhere {
+            for (flag, address) in settings.listeners() {
                 settings.check_listener(flag, address)?;
             }
         }

@@ -358,7 +358,8 @@ impl Host {
                 }
             }
         });
-        if clock.as_held().is_none() {
+        let is_clock_trusted = clock.as_held().is_none();
+        if is_clock_trusted {
             last_run::check_clock_against_store(&storage.store, &core.groups, clock.now_ms())?;
         }
         let fingerprints = settings.keyring.fingerprints();
@@ -488,7 +489,7 @@ impl Host {
         let Storage { store, .. } = storage;
         let server = &settings.server;
         let readers = runtimes.readers.handle();
-        // These can fail, so they precede the wait.
+        // Open these before waiting for a quorum, so that an error is reported at once.
         let logs =
             Logs::open(self.data_dir.path(), server.service.logs, &self.budgets, disk.clone())?;
         let tokens = server.tokens.clone().map(JwtVerifier::new).transpose()?;

@@ -172,7 +172,8 @@ impl Variables<'_> {
             return Err(invalid_flag(&name, reason));
         }
         self.show(&name, url[..url::Position::AfterPath].to_owned());
-        if !is_grpc && !name.contains("TRACES") {
+        let is_base_url = !name.contains("TRACES");
+        if !is_grpc && is_base_url {
             let path = format!("{}/v1/traces", url.path().trim_end_matches('/'));
             url.set_path(&path);
         }
@@ -222,6 +223,7 @@ impl Variables<'_> {
 
     fn resource(&mut self) -> Result<BTreeMap<String, String>, InvalidFlag> {
         let mut resource = self.pairs("OTEL_RESOURCE_ATTRIBUTES")?;
+        // Only records the variable for display.
         self.text("OTEL_RESOURCE_ATTRIBUTES", "");
         let default = resource.get("service.name").map_or("boomerang", String::as_str);
         let service = self.text("OTEL_SERVICE_NAME", default);

@@ -87,9 +87,11 @@ impl Work {
         let mut idle_checks = 0;
         let cause = loop {
             if let Ok(result) = tokio::time::timeout(PROGRESS_INTERVAL, &mut thread).await {
+                // From the outside in: a panic, a store error, and the failure of an entry.
                 break match result.expect("panics are caught") {
                     Ok(Ok(Ok(changes))) => return Ok(Ok(changes)),
                     Ok(Ok(Err(cause))) => cause,
+                    // Corruption that was not found by a read from the store is the entry's fault.
                     Ok(Err(error @ StoreError::Corrupt { .. })) if !meter.is_reading() => {
                         Cause::Failed(error.to_string())
                     }
@@ -159,6 +161,7 @@ impl Work {
             }
             EntryPayload::Normal(command) => {
                 let batch = Batch { entry: id, ..Batch::decode(&command.0)? };
+                // A replica that applied an entry that the others skip has diverged from them.
                 if let [Request::FailedEntry(FailedEntry::Skip(skipped))] = batch.requests[..]
                     && !rows.contains(&Key::skipped_entry(self.group, skipped.index))?
                 {

@@ -55,6 +55,7 @@ impl Callers {
     /// connections to it may then lead to an address that no longer responds.
     pub(crate) fn record(&self, node_id: u64, source: Source, reconnect: impl FnOnce()) {
         let mut state = self.state.lock();
+        // Ignore a second address of a process that still uses its first. See `MOVED_AFTER`.
         if let Some((known, seen_at)) = state.sources.get(&node_id)
             && known.process_id == source.process_id
             && known.ip != source.ip
@@ -63,7 +64,8 @@ impl Callers {
             return;
         }
         let previous = state.sources.insert(node_id, (source, Instant::now()));
-        if previous.is_some_and(|(known, _)| known == source) {
+        let is_unchanged = previous.is_some_and(|(known, _)| known == source);
+        if is_unchanged {
             return;
         }
         state.awaited.remove(&node_id);

@@ -40,7 +40,8 @@ fn applied_by_group(store: &Store) -> Result<BTreeMap<GroupId, Option<Applied>>,
     Ok(groups)
 }
 
-/// Changes nothing. Reports a state that is behind first, because no flag accepts that.
+/// Changes nothing. Reports a state that is behind first, because `--accept-data-loss` cannot
+/// repair that.
 pub fn check(store: &Store) -> Result<Option<Inconsistency>, StoreError> {
     let mut log_behind = None;
     for (id, applied) in applied_by_group(store)? {
@@ -70,8 +71,9 @@ pub fn has_lost(store: &Store) -> Result<bool, StoreError> {
     Ok(false)
 }
 
-/// A replica's ID and vote are synced before it applies anything. Its entries need not be, unless
-/// it is the only voter.
+/// Describes a synced write that the log must have had to apply `applied`, but lacks. A replica's
+/// ID and vote are synced before it applies anything. Its entries need not be, unless it is the
+/// only voter.
 fn find_lost_write(
     store: &Store,
     id: GroupId,

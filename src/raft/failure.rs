@@ -1,16 +1,18 @@
 //! What a replica does about a committed entry that it cannot apply.
 //!
 //! The replica *stops*: it stores nothing of that entry, applies no later one and serves no
-//! request. It stays in its Raft group, so the log still grows, and the way out is in the log too.
+//! request. It stays in its Raft group, so the log still grows. Two kinds of *marker* entries
+//! in that log let it continue:
 //!
 //! ```text
-//!   index N: the entry    N+1: Unacknowledged(N)     M: Skip(N)
-//!            fails        if it has on its proposer  by an operator
+//!   index N: the entry    N+1: Unacknowledged(N)           M: Skip(N)
+//!            fails        if it failed on its proposer,    by an operator
+//!                         so that no client got a reply
 //! ```
 //!
-//! A stopped replica reads on for a committed `Skip(N)`. Its group is then restarted, and applies
-//! entry N as a row that says that it was skipped. A replica that has a `Skip(N)` in its log, for
-//! example after a crash, does not try entry N but stops there until the skip is committed.
+//! A stopped replica watches the committed entries for a `Skip(N)`. It is then restarted, and
+//! stores a `SkippedEntry` row instead of applying entry N. A replica that has a `Skip(N)` in its
+//! log, as after a crash, does not try entry N but stops there until the skip is committed.
 //!
 //! A replica whose release can apply the entry may do so before the skip reaches it. It then lacks
 //! that row at M, and stops as diverged. No leader can serve from such a state, because it must
@@ -139,7 +141,7 @@ impl FailureState {
         self.skips.lock().contains(&(entry.term, entry.index))
     }
 
-    /// A replacement is useless unless it is still ahead of the replica's failure.
+    /// Takes the leader's state, and returns it if it includes the failed entry.
     pub fn take_replacement(&self) -> Option<Staged> {
         let staged = self.replacement.lock().take()?;
         (staged.applied()?.index >= self.failure()?.entry.index).then_some(staged)

@@ -51,12 +51,13 @@ impl History {
         is_new_term
     }
 
-    /// True also if `entry` is too old to tell. Two histories that share an entry share all earlier
-    /// ones.
+    /// Whether this history has `entry`, and therefore all entries before it. True also if `entry`
+    /// is too old to tell.
     pub fn contains(&self, entry: Applied) -> bool {
         let starts = &self.terms.starts;
         let has_term = match starts.iter().rfind(|start| start.index <= entry.index) {
             Some(start) => start.term == entry.term,
+            // The entry precedes the oldest term that is remembered.
             None => starts.first().is_none_or(|first| entry.term < first.term),
         };
         has_term && self.last.is_some_and(|last| entry.index <= last.index)

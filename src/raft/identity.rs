@@ -188,7 +188,8 @@ impl PeerIdentity {
         self.process_rejected.notified().await;
     }
 
-    /// Returns the caller's node ID and process ID.
+    /// Rejects a request from another cluster, from a second copy of a node, or for another
+    /// process. Otherwise returns the caller's node ID and process ID.
     pub(crate) fn check(
         &self,
         headers: &http::HeaderMap,
@@ -208,8 +209,8 @@ impl PeerIdentity {
             let reason = format!("node {} has cluster ID {ours}, not {theirs}", self.node_id);
             return Err(Status::new(OTHER_CLUSTER, reason));
         }
-        let is_open = OPEN_METHODS.contains(&method);
-        if !ClusterId::same(cluster_id, caller.cluster_id) && !is_open {
+        let is_open_method = OPEN_METHODS.contains(&method);
+        if !ClusterId::same(cluster_id, caller.cluster_id) && !is_open_method {
             return Err(Status::unavailable("one of the two nodes has not joined the cluster yet"));
         }
         let known = self.processes.read().get(&caller.node_id).copied();
@@ -217,7 +218,7 @@ impl PeerIdentity {
         // in Raft only once it responds at the node's address.
         let is_in_use = known.is_some_and(|(process_id, responded_at)| {
             process_id != caller.process_id
-                && (!is_open || responded_at.elapsed() <= PROCESS_ALIVE_FOR)
+                && (!is_open_method || responded_at.elapsed() <= PROCESS_ALIVE_FOR)
         });
         if is_in_use && !Fault::AdmitClones.is_on() {
             self.process_rejected.notify_one();
@@ -227,7 +228,7 @@ impl PeerIdentity {
         let is_for_other = headers.get(CALLEE_HEADER).is_some_and(|callee| {
             callee.to_str().ok().and_then(|id| id.parse().ok()) != Some(self.process_id)
         });
-        if is_for_other && !is_open && !Fault::AdmitClones.is_on() {
+        if is_for_other && !is_open_method && !Fault::AdmitClones.is_on() {
             let reason = format!("the request is for another process of node {}", self.node_id);
             return Err(Status::failed_precondition(reason));
         }

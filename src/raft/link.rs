@@ -105,7 +105,8 @@ impl Link {
         self.peer_broken_links.filter(|_| self.fault().is_none())
     }
 
-    /// Other peers get no empty lease requests, which keeps a large cluster quiet when it is idle.
+    /// Whether the peer gets lease requests even if they are empty. Sending none on unused links
+    /// keeps a large cluster quiet when it is idle.
     pub fn is_watched(&self) -> bool {
         !self.unanswered.is_zero() || self.is_active()
     }
@@ -138,7 +139,7 @@ impl Link {
         }
     }
 
-    /// On a slow link, a probe can wait behind entries that do arrive.
+    /// Counts as progress, because on a slow link a probe can wait behind entries that do arrive.
     pub fn record_append_response(&mut self) {
         self.stalled = Duration::ZERO;
         self.record_use();

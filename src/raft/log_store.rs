@@ -98,7 +98,7 @@ pub(crate) fn payload_bytes(entry: &LogEntry) -> usize {
 
 impl TailCache {
     /// Counts the entry's command against [`READ_AHEAD_BYTES_MAX`], or omits it if it does not fit.
-    /// A real command is never empty.
+    /// An omitted command is left empty, which a real command never is.
     fn read_ahead(&mut self, entry: &mut LogEntry) {
         let bytes = self.read_ahead_bytes + payload_bytes(entry);
         if bytes <= READ_AHEAD_BYTES_MAX {
@@ -187,7 +187,8 @@ impl LogStore {
         }
     }
 
-    /// Makes the log keep the markers in `state` up to date, from the entry after `applied`.
+    /// Makes the log record in `state` the [failure markers](crate::failure) in the entries after
+    /// `applied`, including those that are appended later.
     pub(crate) fn with_failure_state(
         self,
         state: FailureState,
@@ -240,7 +241,9 @@ impl LogStore {
 
     /// Completes an entry from `entries_stream` if its command was omitted.
     pub(crate) fn load_command(&self, entry: LogEntry) -> Result<LogEntry, StoreError> {
-        if !matches!(&entry.payload, EntryPayload::Normal(command) if command.0.is_empty()) {
+        let is_omitted =
+            matches!(&entry.payload, EntryPayload::Normal(command) if command.0.is_empty());
+        if !is_omitted {
             // A truncation may have reset the count.
             let mut cache = self.cache();
             cache.read_ahead_bytes = cache.read_ahead_bytes.saturating_sub(payload_bytes(&entry));
@@ -324,6 +327,7 @@ impl LogStore {
                     newest_ms.get_or_insert(timestamp_ms).saturating_sub(timestamp_ms),
                 ));
             }
+            // Adding `segment` distributes the remainder, so that the sizes sum to `bytes`.
             newest_first.push((index, (bytes + segment) / count, age));
         }
         let mut segments = LogSegments::default();

@@ -119,6 +119,7 @@ impl PeerCredentials {
         if stream.peek(&mut first_byte).await? == 0 {
             return Err(ErrorKind::UnexpectedEof.into());
         }
+        // `P` starts the plaintext HTTP/2 preface.
         if Fault::SkipPeerAuth.is_on() && first_byte[0] == b'P' {
             return Ok(Box::new(stream));
         }

@@ -232,7 +232,7 @@ impl PeerService {
     }
 }
 
-/// What the requests of an append stream pass to its responses, around openraft.
+/// State that an append stream's request side shares with its response side, bypassing openraft.
 #[derive(Default)]
 struct AppendProgress {
     /// For each request, `record_leader_contact` needs the campaign count as it was before openraft
@@ -481,6 +481,7 @@ impl PeerService {
             request.entries.iter().position(|entry| format(entry) > Some(supported))
         {
             if first_unsupported == 0 {
+                // Returns the error for an unsupported format.
                 self.adopt_format(group.id, format(&request.entries[0]))?;
             }
             request.entries.truncate(first_unsupported);
@@ -591,10 +592,11 @@ impl PeerService {
         group.check_snapshot(&vote, &history)?;
         // Check whether the rows are needed, to avoid a useless transfer. The check is repeated
         // just before installing, because the replica's state may change during the transfer.
-        let is_past_failure =
+        // A replica that has failed to apply an entry needs any snapshot that includes that entry.
+        let covers_failed_entry =
             || group.failure().is_some_and(|failure| meta.last_log_id >= Some(failure.entry));
         if let Some(response) = early_response(&group.raft, vote, &meta).await?
-            && !is_past_failure()
+            && !covers_failed_entry()
         {
             return Ok(response);
         }
@@ -607,9 +609,9 @@ impl PeerService {
         history.terms = terms;
         group.check_snapshot(&vote, &history)?;
         if let Some(response) = early_response(&group.raft, vote, &meta).await? {
-            // openraft does not install what it has committed already, but a stopped replica has
-            // not applied that.
-            if is_past_failure() && response.vote == Some(to_vote(&vote)) {
+            // openraft ignores a snapshot whose entries it has committed. A failed replica has not
+            // applied them, so keep the rows to replace its state, if the vote was accepted.
+            if covers_failed_entry() && response.vote == Some(to_vote(&vote)) {
                 *group.failure_state.replacement.lock() = Some(staged);
             }
             return Ok(response);

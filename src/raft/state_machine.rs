@@ -245,8 +245,8 @@ impl StateMachine {
     async fn apply_some(&mut self, queue: &mut Entries) -> Result<(), io::Error> {
         let mut count = queue.len();
         let mut failure = None;
-        // The changes of a failed entry are mixed with those of the entries before it, so those
-        // are applied again without it.
+        // `count` is the number of entries to try. The changes of a failed entry are mixed with
+        // those of the entries before it, so after a failure those are applied again without it.
         while count > 0 {
             let work = Work {
                 group: self.group,
@@ -263,7 +263,10 @@ impl StateMachine {
                         break;
                     }
                 }
-                Err(failed) => count = failure.insert(failed).entry,
+                Err(failed) => {
+                    count = failed.entry;
+                    failure = Some(failed);
+                }
             }
         }
         if let Some(failure) = failure {
@@ -277,7 +280,7 @@ impl StateMachine {
         let summarize = || {
             let EntryPayload::Normal(command) = &entry.payload else { return None };
             let requests = Batch::decode(&command.0).ok()?.requests;
-            // A failure in the work that the requests share is the fault of a sole request.
+            // If the failure names no request but the entry has only one, blame that one.
             let position = request.or((requests.len() == 1).then_some(0))?;
             Some(requests.get(position)?.summary(self.group, &self.store))
         };
@@ -329,7 +332,8 @@ impl StateMachine {
         self.store.adopt_format(format)?;
         writes.extend(applied.map(|id| Key::applied(self.group).put(format, &id)));
         if has_new_term {
-            // The format may have risen since that entry, on some replicas within the same write.
+            // Use the oldest format, so that all replicas store the same bytes. `format` depends on
+            // how many entries a replica applies in one write.
             writes.extend([Key::term_starts(self.group).put(Format::OLDEST, &self.history.terms)]);
         }
         writes.extend([Key::shard_meta(self.group).put(format, &self.meta)]);
@@ -382,7 +386,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
                 self.apply_some(&mut queue).await?;
                 continue;
             }
-            // An error would end the Raft group, which must still be able to commit a skip.
+            // The replica has stopped, so discard the entries. Returning an error would end the
+            // Raft group, which must still be able to commit an operator's skip.
             for (entry, _responder) in queue.drain(..) {
                 if let Some(FailedEntry::Skip(skipped)) = marker_in(&entry) {
                     self.failure_state.commit_skip(skipped);

@@ -102,8 +102,9 @@ pub(crate) async fn run(groups: WeakGroups, network: PeerNetwork) {
             }
             // Only a pause that begins before the campaign is due counts, so that frequent pauses
             // cannot prevent an election.
-            if now - previous_tick >= PAUSE_MIN && previous_tick < timers.first_campaign(&group) {
-                timers.excused_until = now + failover.lease().min(now - previous_tick);
+            let pause = now - previous_tick;
+            if pause >= PAUSE_MIN && previous_tick < timers.first_campaign(&group) {
+                timers.excused_until = now + failover.lease().min(pause);
             }
             // Errors from a stopped group are ignored here. [`crate::Groups::supervise`] handles
             // them.
@@ -158,7 +159,7 @@ impl LeaseRequests {
 
     fn add(&mut self, group: &Group) {
         let Some((term, others)) = group.lease_request_targets() else {
-            // Find out whether this replica is cut off.
+            // Without a leader, an empty request to each voter shows whether this node is cut off.
             if !group.has_leader() {
                 for node_id in group.voter_nodes() {
                     self.by_node.entry(node_id).or_default();

@@ -220,6 +220,7 @@ impl<'a> Overlay<'a> {
     /// write without preserving their order.
     pub fn delete_range<K: StateRow>(&mut self, KeyRange { from, until, .. }: KeyRange<K>) {
         self.meter.spend(1);
+        // A deletion is stored under its start key, so merge it with one that has the same start.
         let previous_end = match self.writes.remove(&from) {
             Some(Write::DeleteRange(previous_end)) => previous_end,
             _ => from.clone(),

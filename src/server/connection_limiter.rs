@@ -4,9 +4,9 @@
 //! A connection's memory includes whatever it holds outside the `requests` and `responses` budgets
 //! (see [`crate::memory`]). An authenticated connection is *protected* while that memory fits into
 //! its tenant's share of the `connections` budget. All other connections use what remains, and are
-//! evicted when a limit is exceeded: the address that has the most loses its oldest. No tenant's
-//! share is the whole budget, so an attacker cannot lock callers out by holding connections open,
-//! with or without credentials.
+//! evicted when a limit is exceeded: the address with the most unprotected memory loses its oldest.
+//! No tenant's share is the whole budget, so an attacker cannot lock callers out by holding
+//! connections open, with or without credentials.
 //!
 //! An evicted connection keeps its socket until its Tokio task runs and closes the socket. The
 //! listener stops accepting while too many evicted connections are still open, because a connection
@@ -69,7 +69,7 @@ pub struct ConnectionLimiter {
 #[derive(Default)]
 struct LimiterState {
     next_id: u64,
-    /// Has no evicted connections.
+    /// The open connections, except those that have been evicted.
     connections: HashMap<u64, OpenConnection>,
     /// The memory of `connections`.
     bytes: usize,
@@ -193,7 +193,8 @@ impl ConnectionLimiter {
     fn protection(&self, state: &LimiterState, connection: &mut OpenConnection) -> Option<Permit> {
         let holder = connection.holder?;
         let budget = &self.budgets.connections;
-        // The minimum divides the number of connections in the same way as their memory.
+        // Charge at least the budget's share of one connection. A tenant's share of the memory then
+        // also limits its share of the number of connections.
         let amount = connection.bytes.max(budget.capacity() / self.limits.total);
         if let Some(mut permit) = connection.protection.take()
             && amount <= permit.amount() + budget.available(holder)
@@ -338,8 +339,8 @@ impl ConnectionAccount {
     pub fn replace(&self, old: usize, new: usize) {
         let before = self.bytes.fetch_add(new.wrapping_sub(old), Ordering::Relaxed);
         let units = (before + new - old) / UNIT_BYTES;
-        // One unit too many stays counted. Otherwise each poll of a worker would add and remove
-        // one.
+        // Tolerate a count that is one unit too high. Otherwise each poll of a worker would take
+        // the limiter's lock to add a unit, and again to remove it.
         if !(units..=units + 1).contains(&self.counted_units.load(Ordering::Relaxed)) {
             self.limiter.update(self.id, |connection| {
                 let units = self.bytes() / UNIT_BYTES;
@@ -395,7 +396,8 @@ impl ConnectionPermit {
 impl Drop for ConnectionPermit {
     fn drop(&mut self) {
         let mut state = self.account.limiter.state.lock();
-        if state.remove(self.account.id).is_none() {
+        let was_evicted = state.remove(self.account.id).is_none();
+        if was_evicted {
             state.closing.send_modify(|closing| *closing -= 1);
         }
     }

@@ -10,8 +10,9 @@
 //!
 //! A node that runs without authentication accepts only requests for a loopback host, and rejects
 //! requests from web pages on other hosts. Otherwise a web page in a developer's browser could
-//! control the node through CSRF or DNS rebinding. A listener beyond loopback, which requires
-//! `--insecure-no-auth`, adds the hosts that public DNS cannot rebind, but no pages.
+//! control the node through CSRF or DNS rebinding. If the node listens beyond loopback, which
+//! requires `--insecure-no-auth`, it also accepts the hosts that public DNS cannot rebind. Web
+//! pages must still be on loopback.
 
 mod backlog;
 mod response;
@@ -69,9 +70,9 @@ const RETRY_AFTER_SECONDS: &str = "1";
 /// of the previous request.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(10);
 const HEADER_BYTES_MAX: usize = 16 * 1024;
-/// The Tokio task and the futures of a request, and the headers of its response.
+/// Memory of a request's Tokio task and futures, and of its response's headers.
 const REQUEST_BYTES: usize = 8 * 1024;
-/// An entry of a header map, without its name and value.
+/// Memory of an entry in a header map, without its name and value.
 const HEADER_ENTRY_BYTES: usize = 128;
 const STREAMS_PER_CONNECTION_MAX: u32 = 256;
 /// Further long polls on a connection wait only briefly, so that they cannot occupy all its streams
@@ -88,10 +89,10 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long `/metrics` waits for current values. After that, it responds with the previous ones.
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(1);
-/// Rendering the metrics takes at most about one part in this many of the time, however often they
-/// are requested.
+/// Limits the share of time spent on rendering metrics, however often they are requested. Each
+/// rendering adds this multiple of its duration to a debt, which passing time pays off.
 const RENDER_COST_FACTOR: u32 = 10;
-/// How far rendering may run ahead of that rate, so that occasional scrapes do not wait. It is also
+/// A scrape waits only for the debt above this, so that occasional scrapes do not wait. It is also
 /// the longest wait.
 const RENDER_BURST: Duration = Duration::from_secs(1);
 
@@ -437,6 +438,7 @@ struct MetricsPage {
     refreshed_at: Instant,
     /// When the cost of this page and of the earlier ones is paid off. See [`RENDER_COST_FACTOR`].
     paid_off_at: Instant,
+    /// Includes the tenants' names.
     with_names: MetricsText,
     without_names: MetricsText,
 }

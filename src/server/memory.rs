@@ -32,9 +32,9 @@ use crate::connection_limiter::{ConnectionAccount, ConnectionCharge};
 pub(crate) const BUDGET_WAIT: Duration = Duration::from_secs(1);
 /// A body or response up to this size needs no reservation.
 pub(crate) const SMALL_BYTES: usize = 16 * 1024;
-/// A request that is in flight on a connection or stream that carries many, with its futures.
+/// Memory of one request and its futures, on a connection or stream that carries many.
 pub(crate) const MESSAGE_BYTES: usize = 2 * 1024;
-/// An operation of a batch while it waits for its log entry, as measured.
+/// Measured memory of one operation of a batch while it waits for its log entry.
 const BATCH_OPERATION_BYTES: usize = 12 * 1024;
 const LONG_POLL_BYTES: usize = 16 * 1024;
 /// A request is in memory as it was received, and again once it is decoded.
@@ -132,7 +132,8 @@ impl RequestMemory {
             && self.connection.budgets().requests.available(self.holder()) < bytes
             && self.fits_connection(bytes)
         {
-            // If it is not an outcome, `admit` waits for the budget.
+            // The body may be a job's outcome, which must not wait, so charge the connection. If it
+            // turns out to be something else, `admit` waits for the budget.
             self.state.lock().request.resize(bytes);
             return Ok(());
         }
@@ -248,9 +249,9 @@ impl RequestMemory {
         Ok(charge)
     }
 
-    /// Charges the part of a batch's response that exceeds its part of the request, until the
-    /// request ends. If the connection cannot hold it, returns false, and it must be discarded. The
-    /// first part is always kept, so that a caller who repeats the others makes progress.
+    /// Charges the `bytes` by which one result of a batch exceeds its request, until the request
+    /// ends. Returns false if the connection cannot hold them; the result must then be discarded.
+    /// The first result is always kept, so that a caller who repeats the others makes progress.
     pub fn hold_batch_result(&self, bytes: usize) -> bool {
         let bytes = RESULT_COPIES * bytes;
         let fits = self.fits_connection(bytes);
@@ -268,8 +269,9 @@ impl RequestMemory {
         if is_anonymous { self.reserve_ready_response(bytes) } else { Ok(()) }
     }
 
-    /// Such a response cannot wait, so it gets nothing of the budget while the same client's reads
-    /// are waiting for that. It uses the connection instead, if possible.
+    /// Reserves memory for a response that already exists. Prefers the connection to the budget:
+    /// such a response cannot wait, so the budget would reject it whenever the same client's reads
+    /// are waiting there.
     fn reserve_ready_response(&self, bytes: usize) -> Result<(), Exhausted> {
         let fits = bytes <= SMALL_BYTES || self.fits_connection(bytes);
         if fits { Ok(()) } else { self.reserve_response(bytes) }

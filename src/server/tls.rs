@@ -122,6 +122,7 @@ impl Tls {
         let mut stream = TlsAcceptor::from(config.clone()).accept(stream).await?;
         stream.get_mut().1.set_buffer_limit(Some(SESSION_BYTES));
         drop(handshake);
+        // The session's memory stays charged until the connection closes.
         account.replace(0, SESSION_BYTES);
         Ok(Either::Right(Box::new(Revocable {
             status: revoked.status(stream.get_ref().1),

@@ -237,6 +237,7 @@ impl Survey<'_> {
         let mut destinations = BTreeSet::new();
         while self.waiting_for.is_none() && !range.is_empty() {
             for (table::DueIndex { due_ms, id }, _) in range.scan(&node.store, PAGE_ROWS)? {
+                // Also examine the tasks of the next millisecond, for `needs_tick`.
                 if due_ms > self.now_ms + 1 {
                     self.next_ms = self.next_ms.min(due_ms);
                     return Ok(());
@@ -372,6 +373,7 @@ impl Survey<'_> {
                         });
                     }
                 }
+                // Only the jobs that are due before the returned time still matter.
                 Ok(if self.waiting_for.is_some() { 0 } else { self.next_ms })
             },
         )?;

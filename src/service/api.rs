@@ -102,7 +102,8 @@ pub fn rejection(payload: &Payload, problem: Problem) -> Payload {
     }
 }
 
-/// If the request is forwarded, the receiving node does not repeat these checks.
+/// Authorizes and validates a request. If it is forwarded, the receiving node does not repeat these
+/// checks.
 pub(crate) fn check(
     service: &Service,
     session: &Session,

@@ -58,7 +58,7 @@ pub(crate) fn read_part(
     let from = match request.next_token.as_str() {
         // Without a page token, start at the current time if `from_now` is set, and otherwise
         // at the oldest retained event.
-        "" if request.from_now => event_position(until_ms, u64::MAX, u64::MAX),
+        "" if request.from_now => last_position_at(until_ms),
         "" => IndexPosition::new(),
         token => Some(page_start(TOKEN_PREFIX, token)?)
             .filter(|from| from.len() == POSITION_BYTES + 1)
@@ -69,8 +69,9 @@ pub(crate) fn read_part(
     let mut part = Part::default();
     // The next page resumes after this position. It starts out just after all events up to
     // `until_ms`, and is moved back to the page's last event if the page fills up.
-    let mut scanned_to = event_position(until_ms, u64::MAX, u64::MAX)
-        .max(from.iter().copied().take(POSITION_BYTES).collect());
+    let mut scanned_to =
+        last_position_at(until_ms).max(from.iter().copied().take(POSITION_BYTES).collect());
+    // As (time, event number): just before the first event at `from_ms`.
     let after = (from_ms.saturating_sub(1), u64::MAX);
     for event in node.metrics.events.since(filter.caller.namespace, now_ms, after, until_ms) {
         let position = event_position(event.at_ms, node_id, event.number);
@@ -92,6 +93,11 @@ pub(crate) fn read_part(
 /// Positions sort by time, then by node, then by event number.
 fn event_position(at_ms: InstantMs, node_id: u64, number: u64) -> IndexPosition {
     [at_ms, node_id, number].map(u64::to_be_bytes).concat()
+}
+
+/// The position after all events at `at_ms`.
+fn last_position_at(at_ms: InstantMs) -> IndexPosition {
+    event_position(at_ms, u64::MAX, u64::MAX)
 }
 
 struct Filter {

@@ -1,6 +1,10 @@
 //! Carries the demands and grants of [destination limits](boomerang_dispatch::limits) between each
 //! node and the coordinator, which runs on the system shard's leader.
 //!
+//! A node's *gates* hold back the attempts to each limited destination. The node reports what they
+//! need as *demands*, and the coordinator responds with *grants*: tokens for the rate limit, and
+//! permits for the concurrency limit.
+//!
 //! Limits fail closed: without a coordinator, the tasks of a destination with limits stay parked.
 
 use std::sync::Arc;
@@ -57,7 +61,8 @@ impl GrantService {
     /// On a single node, the time until the destination's rate limit allows another attempt. Zero
     /// if an attempt may be about to start.
     pub fn time_until_token(&self, destination: &DestinationId, interval: Duration) -> Duration {
-        // Look in the order in which a token moves, so that it cannot slip past.
+        // A token moves from the coordinator through the request to the gate. Check them in that
+        // order, so that a moving token is not missed.
         let now = self.node.rate_limit_time(Instant::now());
         let wait = self.term.lock().as_ref().map_or(Duration::ZERO, |current| {
             current.coordinator.time_until_token(now - current.began, destination, interval)
@@ -201,7 +206,8 @@ impl GrantService {
         current.coordinator.grant(now - current.began, &nodes, node_id, sequence, claims)
     }
 
-    /// Stores the time of a grant at a slow rate. Withholds the token if that fails.
+    /// If the rate is slow, stores the time of the grant, so that the next coordinator knows it.
+    /// Withholds the token if that fails.
     async fn store(&self, claim: &Claim, sequence: u64, grant: Grant) -> Grant {
         if grant.tokens == 0 || !is_slow(claim.limits) {
             return grant;

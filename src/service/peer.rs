@@ -198,10 +198,10 @@ impl PeerHandler {
             return Ok(forward_response::Result::NotLeader(self.leader_hint(group)));
         }
         let holder = session.caller.holder();
-        let read = operation(&payload).filter(|_| !effect(&payload).is_write());
+        let read_operation = operation(&payload).filter(|_| !effect(&payload).is_write());
         let mut response = api::execute_forwarded(&self.service.node, session, payload).await;
         // A small read can have a large response. Drop one that does not fit: reads can be retried.
-        if let Some(read) = read
+        if let Some(read) = read_operation
             && let bytes = response.encoded_len()
             && bytes > CALL_BYTES
             && let Err(exhausted) = self.service.node.budgets.responses.try_acquire(holder, bytes)

@@ -219,7 +219,8 @@ impl<'a> Scan<'a> {
                     let buffered_value = if self.with_values { value.to_vec() } else { Vec::new() };
                     buffered.push_back((position.to_vec(), buffered_value));
                 }
-                if index < OPEN_ITERATORS_MAX {
+                let keeps_iterator_open = index < OPEN_ITERATORS_MAX;
+                if keeps_iterator_open {
                     *next = Some(from);
                     *open_iterator = Some(iterator);
                     break;
@@ -383,6 +384,7 @@ fn position_after(index: char, token: &str) -> Option<IndexPosition> {
     let mut position = HEXLOWER.decode(token.strip_prefix(index)?.as_bytes()).ok()?;
     // Every position ends with a 16-byte ID.
     (position.len() >= 16).then(|| {
+        // The smallest position after the token's.
         position.push(0);
         position
     })

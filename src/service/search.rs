@@ -181,10 +181,10 @@ impl Sources<'_> {
     }
 
     fn add_jobs(&mut self, filter: ListJobsRequest) {
-        // Children are newer than their parent and have its labels, so they would crowd it out. They
-        // have no key.
-        let kinds = if filter.key.is_empty() { &[true, false][..] } else { &[true] };
-        for &top_level in kinds {
+        // List top-level jobs and child jobs separately. Children are newer than their parent and
+        // have its labels, so they would crowd it out. They have no key.
+        let top_level_filters = if filter.key.is_empty() { &[true, false][..] } else { &[true] };
+        for &top_level in top_level_filters {
             let request =
                 ListJobsRequest { limit: self.limit, top_level: Some(top_level), ..filter.clone() };
             self.add(&[Kind::Job], request, |page| (convert(page.jobs, from_job), page.next_token));
@@ -199,7 +199,8 @@ fn convert<T>(
     items.into_iter().map(from).collect()
 }
 
-/// An item that is paused or waits for a signal has no due time.
+/// The end time, or else the due time, or else the creation time. An item that is paused or waits
+/// for a signal has no due time.
 fn shown_time(ended_ms: InstantMs, due_ms: InstantMs, created_ms: InstantMs) -> InstantMs {
     [ended_ms, due_ms].into_iter().find(|at_ms| *at_ms > 0).unwrap_or(created_ms)
 }

@@ -7,6 +7,9 @@
 //! run first resumes its earlier child run. Nothing here waits for the job or run to end: see
 //! `src/shard/waiters.rs`.
 //!
+//! A job or run is cancelled by submitting it again as *precancelled*, under the same idempotency
+//! key. That cancels it if it exists, and otherwise takes the key and blocks a late submission.
+//!
 //! An attempt fails only on a definite response. If it is unknown whether a request created the job
 //! or workflow run, the attempt is deferred, as often as necessary. Giving up could leave the job
 //! or run executing with no task waiting for it.
@@ -53,7 +56,8 @@ use crate::workflows::start;
 
 /// The time limit of an attempt. It starts once the namespace's limiter has admitted the attempt.
 const TIME_LIMIT: Duration = Duration::from_secs(20);
-/// A deferral is logged if the attempt is this late. The range is as long as the longest deferral.
+/// A deferral is logged if the attempt is this late. The range is as long as the longest deferral,
+/// so that a stuck attempt is logged about once.
 const WARN_LATE_MS: Range<u64> = 60_000..90_000;
 
 /// Delivers this node's attempts to the cluster's queues and workflows.
@@ -88,7 +92,7 @@ impl JobRunner for TaskTargets {
 
 impl TaskTargets {
     async fn attempt(&self, origin: &JobOrigin, delivery: &Delivery) -> Result<Outcome, Problem> {
-        if let Some(previous) = replaced_occurrence(&self.service.node, origin)? {
+        if let Some(previous) = unfinished_predecessor(&self.service.node, origin)? {
             let reason = format!("the schedule's previous task {previous} is still in progress");
             return Ok(Outcome::Deferred { reason, is_at_limit: false });
         }
@@ -172,7 +176,8 @@ impl TaskTargets {
         let (queue, job) =
             build_job(&policy.callback, payload.clone(), headers.as_deref(), &origin.tags, key)?;
         // A job that receives the copy of a dead letter gets no copy itself, which could loop.
-        let dlq = delivery.dead_letter.as_ref().map(|_| "").or(policy.dead_letter.as_deref());
+        let is_copy = delivery.dead_letter.is_some();
+        let dlq = if is_copy { Some("") } else { policy.dead_letter.as_deref() };
         let dlq = dlq.map(dead_letter_to);
         let mut job = NewJob { retry: optional_retry_to(&policy.retry), dlq, ..job };
         if let Some(lifetime_ms) = &origin.lifetime_ms {
@@ -192,8 +197,7 @@ impl TaskTargets {
             next_occurrence_ms: None,
             call: origin.call,
         };
-        // A job is cancelled by submitting it as already cancelled. If no job has the key, the
-        // cancelled job takes it, which blocks a late submission of the real job.
+        // While `task_origin` has no waiter, a submission is precancelled.
         for key in origin.cancels.iter().chain(origin.is_cancellation.then_some(&origin.key)) {
             let job_to_cancel = NewJob { idempotency_key: key.clone(), ..job.clone() };
             match self.submit(session, &queue, job_to_cancel, task_origin).await {
@@ -265,6 +269,8 @@ impl TaskTargets {
         };
         let format = self.service.node.store.formats().write_format();
         let waiter = Bytes::from(codec::encode(format, &origin.waiter));
+        // In a retried run, the first attempt of a step resumes its earlier child run, and a
+        // cancellation of that attempt recalls the child run.
         if let Some(step) = step
             && let Some(run) = step.resumes
             && step.cancels.map_or(origin.waiter.attempt, |(_, attempt)| attempt) == 1
@@ -354,9 +360,9 @@ fn scheduled_for_ms(origin: &JobOrigin, delivery: &Delivery) -> InstantMs {
     origin.step.map_or(delivery.due_ms, |step| step.scheduled_for_ms)
 }
 
-/// If the attempt's task is or was a schedule, an earlier task of that schedule that is unfinished.
+/// The task that the attempt must wait for: an unfinished task that its schedule has replaced.
 /// Occurrences that may overlap have tasks of their own, which never wait.
-fn replaced_occurrence(node: &Node, origin: &JobOrigin) -> Result<Option<ItemId>, Problem> {
+fn unfinished_predecessor(node: &Node, origin: &JobOrigin) -> Result<Option<ItemId>, Problem> {
     let id = origin.waiter.task;
     let group = node.group_of(id);
     let name =
@@ -816,6 +822,7 @@ mod tests {
         let fixture = TestNode::start().await.with_all_shards().await;
         let node = &fixture.service.node;
         let settings = proto::PutQueueRequest::default();
+        // Jobs may create only four fifths of the 1,000 queues of a namespace.
         for number in 0..800 {
             let name: QueueName = format!("q{number}").parse().unwrap();
             queues::store(node, NamespaceId::DEFAULT, &name, &settings).await.unwrap();
@@ -948,6 +955,7 @@ mod tests {
         let task_id = fixture.call(&fixture.client(), task).await.unwrap().task_id;
         let id: ItemId = task_id.parse().unwrap();
         assert_eq!(fixture.node.slots().group_of(id.slot()), GroupId::of_shard(LOCAL_SHARD));
+        // Record that the task has started a job that does not exist, as if its shard had lost it.
         let started = Settle {
             id,
             occurrence: 0,

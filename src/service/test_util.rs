@@ -82,13 +82,16 @@ const TIMEOUT: Duration = Duration::from_secs(600);
 const START_MS: InstantMs = 1_800_000_000_000;
 
 /// Follows Tokio's paused clock, which advances to the next timer only when the runtime is idle.
-/// The second field is its time at the instant in the first.
-struct RuntimeClock(Instant, InstantMs);
+struct RuntimeClock {
+    started: Instant,
+    /// This clock's time at `started`.
+    start_ms: InstantMs,
+}
 
 impl Clock for RuntimeClock {
     fn now_us(&self) -> u64 {
-        self.1 * 1000
-            + u64::try_from(self.0.elapsed().as_micros())
+        self.start_ms * 1000
+            + u64::try_from(self.started.elapsed().as_micros())
                 .expect("the elapsed microseconds fit in u64")
     }
 }
@@ -104,7 +107,11 @@ pub enum ReceiverBehavior {
     Wait,
 }
 
-struct FakeTransport(watch::Receiver<ReceiverBehavior>, watch::Sender<u64>, LastDelivery);
+struct FakeTransport {
+    behavior: watch::Receiver<ReceiverBehavior>,
+    attempts: watch::Sender<u64>,
+    last_delivery: LastDelivery,
+}
 
 type LastDelivery = Arc<Mutex<Option<(boomerang_core::DeliveryId, boomerang_core::Callback)>>>;
 
@@ -114,10 +121,10 @@ impl CallbackTransport for FakeTransport {
         delivery: Delivery,
         timeout: Duration,
     ) -> BoxFuture<'static, Result<(), Failure>> {
-        *self.2.lock() = Some((delivery.id, delivery.policy.callback.clone()));
-        let behavior = *self.0.borrow();
-        let mut updates = self.0.clone();
-        self.1.send_modify(|count| *count += 1);
+        *self.last_delivery.lock() = Some((delivery.id, delivery.policy.callback.clone()));
+        let behavior = *self.behavior.borrow();
+        let mut updates = self.behavior.clone();
+        self.attempts.send_modify(|count| *count += 1);
         async move {
             match behavior {
                 ReceiverBehavior::Accept => Ok(()),
@@ -467,7 +474,7 @@ impl TestNode {
         let (writer, syncer) = Writer::manual(store.clone());
         let (sync_enabled, sync_enabled_rx) = watch::channel(true);
         let sync_task = tokio::spawn(sync(syncer, sync_enabled_rx)).abort_handle();
-        let clock = Arc::new(RuntimeClock(Instant::now(), start_ms));
+        let clock = Arc::new(RuntimeClock { started: Instant::now(), start_ms });
         let metrics = Arc::new(Metrics::new());
         let budgets = Arc::new(Budgets::default());
         let sessions = Arc::new(Sessions::new(HOUR_MS, budgets.sessions.clone()));
@@ -515,7 +522,11 @@ impl TestNode {
         let last_delivery = LastDelivery::default();
         let callbacks = Callbacks::with_transport(
             CallbackSettings::default(),
-            Arc::new(FakeTransport(behavior_rx, attempts_tx, last_delivery.clone())),
+            Arc::new(FakeTransport {
+                behavior: behavior_rx,
+                attempts: attempts_tx,
+                last_delivery: last_delivery.clone(),
+            }),
         );
         let (disk, disk_rx) = watch::channel(DiskState::Normal);
         let log_dir = tempfile::tempdir().unwrap();

@@ -12,8 +12,8 @@ use crate::{BulkUpdate, Reply, Shard};
 /// The maximum number of bulk changes retained per owner. At the limit, a new change evicts the
 /// oldest finished one, or is rejected if all the retained changes are still running.
 const BULK_RETAINED_MAX: usize = 16;
-/// The maximum number of bulk changes retained per namespace. From a quarter of it, a client that
-/// has a change gets no additional one, so that the other clients can still start their first.
+/// The maximum number of bulk changes retained per namespace. Once a quarter of it is used, the
+/// limit per owner drops to 1, so that the other clients can still start their first change.
 const NAMESPACE_RETAINED_MAX: u64 = 1_024;
 
 impl Shard<'_, '_> {
@@ -153,6 +153,7 @@ mod tests {
             applied.unwrap().replies.iter().filter(|reply| **reply == Reply::Done).count()
         };
         let started: Vec<usize> = (1..=800).map(&mut started_by).collect();
+        // 16 clients with 16 changes each use a quarter of the limit. 768 more use the rest.
         assert_eq!([0, 15, 16, 783, 784].map(|index| started[index]), [16, 16, 1, 1, 0]);
     }
 

@@ -17,7 +17,7 @@ use crate::{Effect, Reply, Shard};
 const PRUNE_BATCH_MAX: u64 = 10_000;
 /// More clients or namespaces than the lost log entries of a system shard can have created.
 const SKIPPED_NUMBERS: u32 = 1_000_000;
-/// Maximum number of clients per namespace, unless its quota has another.
+/// Maximum number of clients per namespace, unless its quota sets another limit.
 const CLIENTS_DEFAULT: u64 = 1_000;
 
 impl Shard<'_, '_> {
@@ -104,6 +104,7 @@ impl Shard<'_, '_> {
         Ok(reply)
     }
 
+    /// Whether the permission with which the caller was authorized still holds.
     fn is_current(&self, authority: &Authority) -> Result<bool, StoreError> {
         if let Some(name) = &authority.namespace
             && self.rows.get(&Key::namespace(name))?.is_some_and(|row| row.is_suspended)

@@ -29,12 +29,17 @@ pub fn is_ahead(id: ItemId, task: &TaskRow, cursor: &CursorRow, now_ms: InstantM
     }
 }
 
-/// Whether the task should start, cancel or report a job at once, but was created in the future.
+/// Whether this is an internal task that should start, cancel or report a job at once, but is not
+/// due because the clock was ahead when it was created.
 fn is_postponed(id: ItemId, task: &TaskRow, cursor: &CursorRow, now_ms: InstantMs) -> bool {
     matches!(task.kind, TaskKind::Call(_) | TaskKind::CancelJob(_) | TaskKind::Notify(_))
         && task.first_due_ms == id.created_at()
         && (now_ms + 1..=cursor.due_ms).contains(&task.first_due_ms)
 }
+
+/// A value of `in_flight_due_ms`, which replaces the due time in comparisons with the watermark.
+/// The attempt then counts as possibly in flight, however far the watermark is lowered.
+const ALWAYS_COVERED_MS: InstantMs = 0;
 
 impl Shard<'_, '_> {
     /// Restarts a task that [`is_ahead`] from the current time. Occurrence numbers keep increasing.
@@ -44,7 +49,7 @@ impl Shard<'_, '_> {
         if is_postponed(id, &task, &cursor, now_ms) {
             let to = CursorRow {
                 due_ms: now_ms,
-                in_flight_due_ms: Some(0),
+                in_flight_due_ms: Some(ALWAYS_COVERED_MS),
                 wait: WaitState::recheck(),
                 expires_ms: task.expiry_from(now_ms),
                 ..cursor.clone()
@@ -91,12 +96,9 @@ impl Shard<'_, '_> {
         for id in maybe_in_flight {
             let Some((_, cursor)) = self.task_and_cursor(id)? else { continue };
             if self.is_covered_by_watermark(&cursor) && !Fault::RewindLosesInFlight.is_on() {
-                // `in_flight_due_ms` replaces the due time in comparisons with the watermark. No
-                // watermark is below 0, so the attempt now counts as possibly in flight however far
-                // the watermark is lowered.
                 self.rows.put(
                     Key::cursor(self.group, id),
-                    &CursorRow { in_flight_due_ms: Some(0), ..cursor },
+                    &CursorRow { in_flight_due_ms: Some(ALWAYS_COVERED_MS), ..cursor },
                 );
             }
         }

@@ -167,7 +167,7 @@ pub enum Request {
     /// Records that the leader is about to execute the state change with this request ID. The reply
     /// is [`Reply::Answered`] if it has been executed, and [`Reply::Exists`] if it may have been.
     BeginRequest(IdempotencyHash),
-    /// Stores the response to that state change. `None` if it was not executed after all.
+    /// Stores the response to a `BeginRequest`'s change. `None` if it was not executed after all.
     EndRequest(IdempotencyHash, Option<Bytes>),
 }
 

@@ -1,9 +1,9 @@
 //! Adds, replays, purges and expires the dead letters of tasks and jobs.
 //!
-//! If there is a dead-letter URL, a task delivers a copy there. It is retried until it is
-//! acknowledged or fails finally. It counts as a task in quotas, so the copy of a one-time task or
-//! job takes its place. A recurring task can produce any number of copies, and is limited by
-//! [`PENDING_COPIES_MAX`].
+//! If there is a dead-letter URL, an internal task delivers a *copy* of the dead letter there, and
+//! is retried until it is acknowledged or fails permanently. That task counts toward quotas. For a
+//! one-time task or job, it uses the quota that the failed item has freed. A recurring task frees
+//! none, so its copies are limited by [`PENDING_COPIES_MAX`].
 //!
 //! Rows changed: dead letter, task, due-time index, policy, task key, history, job.
 
@@ -41,7 +41,8 @@ impl Shard<'_, '_> {
         let dead_letter_id = self.free_dead_letter_id(delivered_id)?;
         let due_ms = delivered_due(task, cursor);
         let ends_task = delivered_id == id && !task.is_recurring();
-        // A retry finds the dead letter by the time of the task's last history row.
+        // Only dead letter number 0 can restore the task, because a retry derives the dead letter's
+        // ID from the time of the task's last history row.
         let ended_task = (ends_task && dead_letter_id.number == 0)
             .then_some(EndedTask { version: task.version, cursor_occurrence: cursor.occurrence });
         let namespace = Owner::whole_namespace(task.owner.namespace);
@@ -293,7 +294,7 @@ impl Shard<'_, '_> {
         self.discard_job(dead_letter_id.task, job).map(drop)
     }
 
-    /// Also removes the task that delivers its copy, which nothing else could stop.
+    /// Deletes a dead letter and the task that delivers its copy, which nothing else could stop.
     pub(crate) fn delete_dead_letter(
         &mut self,
         dead_letter_id: DeadLetterId,

@@ -15,7 +15,7 @@ use crate::jobs::JobRequest;
 use crate::workflows::RunRequest;
 use crate::{AdminAction, Request, Shard};
 
-/// A statement about the earlier entry with this term and index.
+/// What a later log entry records about the failed entry with this term and index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FailedEntry {
     /// The leader that proposed the entry could not apply it, so none of its callers got a reply.
@@ -128,7 +128,7 @@ impl Request {
     }
 }
 
-/// A derived `Debug` writes the variant's name first.
+/// The name of an enum's variant. A derived `Debug` writes it first, so formatting stops there.
 fn variant_name(value: &dyn Debug) -> String {
     struct FirstWrite(String);
 

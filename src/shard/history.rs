@@ -24,11 +24,12 @@ use crate::{
 /// for as long as it is true.
 pub const HISTORY_FULL_FOR_MS: u64 = 30_000;
 
-/// Whether a client may reach `client` entries in an hour, and its namespace `namespace`. Beyond
-/// the `limit`, another eighth is open to the clients that have less than what remains of it. A
-/// busy client thus loses its history before the others do.
-fn is_within_limit(limit: u64, namespace: u64, client: u64) -> bool {
-    namespace <= limit || client <= limit.saturating_add(limit / 8).saturating_sub(namespace)
+/// Whether a namespace and one of its clients may have this many entries in an hour. Beyond the
+/// namespace's `limit` is a reserve of one eighth. A client may use it only while its own entries
+/// do not exceed what is left of the reserve, so a busy client loses its history first.
+fn is_within_limit(limit: u64, namespace_entries: u64, client_entries: u64) -> bool {
+    let reserve_left = limit.saturating_add(limit / 8).saturating_sub(namespace_entries);
+    namespace_entries <= limit || client_entries <= reserve_left
 }
 
 /// A row for occurrences without attempts.
@@ -91,7 +92,7 @@ fn index_keys(group: GroupId, id: HistoryId, row: &HistoryRow) -> Vec<RowKey<tab
 }
 
 /// How many entries a row and its index entries count as. See [`HISTORY_ENTRY_BYTES`].
-fn entries(row: &HistoryRow, index_entries: usize) -> u64 {
+fn counted_entries(row: &HistoryRow, index_entries: usize) -> u64 {
     let tags = row.finished.as_ref().and_then(|task| task.tags.as_ref()).map_or(0, Tags::bytes);
     let failures = row.failed_attempts.iter().map(|attempt| &attempt.failure).chain(&row.failure);
     // Tags are stored in the row and in the index.
@@ -311,7 +312,8 @@ impl Shard<'_, '_> {
                 let index_keys = index_keys(self.group, id, &row);
                 let tags = row.finished.as_ref().and_then(|task| task.tags.as_ref());
                 let task_key = tags.and_then(|tags| tags.key_hash(owner));
-                let entries = entries(&row, index_keys.len() + usize::from(task_key.is_some()));
+                let entries =
+                    counted_entries(&row, index_keys.len() + usize::from(task_key.is_some()));
                 let fits = is_within_limit(
                     self.history_per_namespace_max,
                     namespace_use.stored + stored + entries,

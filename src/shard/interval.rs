@@ -49,7 +49,8 @@ impl NextOccurrence {
             rule.unwrap_or(SkipRule::new(recurrence.missed, Reason::Missed));
         let first_due_after =
             |at_ms: InstantMs| first_due_from(task, recurrence, at_ms.saturating_add(1));
-        // The addition saturates, so due times also stay below `NEVER`.
+        // `end` is one past the last occurrence. The addition in `first_due_after` saturates, so
+        // due times also stay below `NEVER`.
         let end = first_due_after(recurrence.until_ms.unwrap_or(NEVER).max(task.first_due_ms))
             .min(recurrence.count.unwrap_or(u64::MAX));
         let occurrence = first_due_after(now_ms).min(end).saturating_sub(keep.into()).max(first);

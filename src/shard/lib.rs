@@ -32,6 +32,10 @@
 //! deliver backfills (redeliveries of past occurrences). A failed one-time task is retried as its
 //! own child, under the same ID.
 //!
+//! The *dispatch watermark* is the latest due time that a leader may have dispatched. It tells
+//! every replica which attempts may be in flight. A task's *policy* is its callback, retry settings
+//! and dead-letter URL. Tasks with the same policy share one reference-counted row.
+//!
 //! [`jobs`] and [`workflows`] have their own state diagrams.
 //!
 //! Every loop has a bound that a reader can see. In case one does not, the work of each request is
@@ -321,7 +325,7 @@ struct Shard<'a, 'b> {
     history_per_namespace_max: u64,
     /// History rows of the occurrences that ended in this batch.
     history: BTreeMap<Owner, Vec<(HistoryId, HistoryRow)>>,
-    /// Those of them that may belong to the schedule with this name.
+    /// The batch's history rows that may belong to a schedule, each with that schedule's name.
     schedule_outcomes: Vec<(IdempotencyHash, HistoryId, HistoryRow)>,
     feed_records: feed::PendingRecords,
     /// The slots that the shard owns. `None` if it still has its initial slots.
@@ -676,7 +680,8 @@ impl Shard<'_, '_> {
         Ok(policy.with_url_path(&task.url_path))
     }
 
-    /// Consumes the batch's policies. There can be one per request.
+    /// Writes the changed reference counts, storing new policies and deleting unused ones. Consumes
+    /// the batch's policies, of which there can be one per request.
     fn store_policy_changes(&mut self) -> Result<(), StoreError> {
         let mut changes = std::mem::take(&mut self.policy_changes);
         changes.retain(|_, change| *change != 0);
@@ -785,12 +790,10 @@ pub fn job_keys(id: ItemId, task: &TaskRow, cursor: &CursorRow) -> (String, Vec<
     };
     let superseded =
         cursor.timing.iter().filter(|_| cursor.attempt == 1).flat_map(|timing| &timing.supersedes);
-    (
-        key,
-        superseded
-            .map(|(id, occurrence, attempt)| format!("{delivered_id}/{occurrence}/{attempt}/{id}"))
-            .collect(),
-    )
+    let superseded_keys = superseded.map(|(child, occurrence, attempt)| {
+        format!("{delivered_id}/{occurrence}/{attempt}/{child}")
+    });
+    (key, superseded_keys.collect())
 }
 
 /// The occurrence's due time as the receiver sees it, or 0 if the leader has not yet computed it

@@ -136,7 +136,8 @@ impl Shard<'_, '_> {
             occurrence = BACKFILL_BASE.saturating_add(due_ms);
         }
         let mut to = self.occurrence_cursor(task, occurrence, timing, is_paused);
-        // Only a plan shows whether due times are skipped.
+        // `skips` counts consecutive skips. Keep it for an unplanned task too, because only its
+        // plan will show whether due times are skipped.
         if has_skipped || !to.is_planned() {
             to.skips = cursor.skips.saturating_add(has_skipped.into());
         }
@@ -172,7 +173,8 @@ impl Shard<'_, '_> {
                 NextOccurrence::by_timetable(first, timing, plan)
             }
             // A paused task misses nothing: the elapsed occurrences are handled when it is resumed.
-            // Neither does a task whose next occurrence did not have to wait for this one.
+            // Neither does a task whose next occurrence did not have to wait for this one. A time
+            // of 0 skips nothing.
             None if is_paused || task.detaches() => {
                 NextOccurrence::by_interval(task, first, 0, None)
             }
@@ -213,7 +215,9 @@ impl Shard<'_, '_> {
 
     pub(crate) fn catch_up(&mut self, catch_up: CatchUp) -> Result<Reply, StoreError> {
         let CatchUp { id, occurrence, plan } = catch_up;
-        let Some((task, cursor)) = self.task_at(id, occurrence)? else { return Ok(Reply::Stale) };
+        let Some((task, cursor)) = self.task_before_start(id, occurrence)? else {
+            return Ok(Reply::Stale);
+        };
         let now_ms = self.meta.now_ms;
         if !needs_catch_up(&task, &cursor, now_ms) {
             return Ok(Reply::Stale);
@@ -237,7 +241,7 @@ impl Shard<'_, '_> {
 
     pub(crate) fn postpone(&mut self, postpone: Postpone) -> Result<Reply, StoreError> {
         let Postpone { id, occurrence, until_ms } = postpone;
-        let found = self.task_at(id, occurrence)?;
+        let found = self.task_before_start(id, occurrence)?;
         let Some((task, cursor)) =
             found.filter(|(task, cursor)| task.is_recurring() && cursor.due_ms < until_ms)
         else {
@@ -251,7 +255,7 @@ impl Shard<'_, '_> {
     }
 
     /// Returns the task if it is waiting to start `occurrence`, and is not paused.
-    fn task_at(
+    fn task_before_start(
         &self,
         id: ItemId,
         occurrence: u64,
@@ -318,7 +322,9 @@ impl Shard<'_, '_> {
 
     pub(crate) fn detach(&mut self, detach: Detach) -> Result<Reply, StoreError> {
         let Detach { id, occurrence, child_task, plan } = detach;
-        let Some((task, cursor)) = self.task_at(id, occurrence)? else { return Ok(Reply::Stale) };
+        let Some((task, cursor)) = self.task_before_start(id, occurrence)? else {
+            return Ok(Reply::Stale);
+        };
         // The task may have been replaced after this request was proposed. If it now delivers the
         // occurrence itself, it may have sent it already.
         if !task.detaches() || !cursor.is_planned() {

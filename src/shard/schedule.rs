@@ -25,7 +25,7 @@ use crate::{Create, ExistingTask, Shard, delivered_due, occurrence_due, timing_o
 const REPLACED_MAX: usize = 8;
 
 impl Shard<'_, '_> {
-    /// The earlier tasks of the schedule that `task` is the current task of.
+    /// If `task` is a schedule, the earlier tasks that it has replaced and still controls.
     pub(crate) fn replaced_tasks(&self, task: &TaskRow) -> Result<Vec<ItemId>, StoreError> {
         let Some(schedule) = task.schedule else { return Ok(Vec::new()) };
         let row = self.rows.get(&Key::schedule(self.group, schedule.name))?;
@@ -95,6 +95,8 @@ impl Shard<'_, '_> {
         timing: &mut TimetableCursor,
     ) {
         let ExistingTask { task, cursor, .. } = previous;
+        // The previous schedule has handled the due times up to `handled_ms`, and has no other due
+        // time up to `stop_ms`.
         let (handled_ms, stop_ms) = match timing_of(task, cursor) {
             _ if self.is_in_progress(previous) => {
                 (delivered_due(task, cursor), delivered_due(task, cursor))

@@ -123,8 +123,9 @@ impl Shard<'_, '_> {
     ) -> Option<CursorRow> {
         let attempt = cursor.attempt;
         let random = deterministic_random(id, cursor.occurrence, attempt.into());
-        // A workflow has no outages to wait for. Its run may be rejected for a quota that
-        // the copies themselves fill, and unlimited retries would then never free it.
+        // The copy of a dead letter is retried without limit, to outlast an outage of its receiver.
+        // A queue or workflow has no outages to wait for. A run may also be rejected for a quota
+        // that the copies themselves fill, and unlimited retries would then never free it.
         let is_unlimited = matches!(task.kind, TaskKind::Copy(_))
             && !policy.callback.is_long_running()
             && !Fault::AbandonCopy.is_on();
@@ -148,6 +149,8 @@ impl Shard<'_, '_> {
         Some(CursorRow { due_ms, attempt: attempt + 1, in_flight_due_ms: None, ..cursor.clone() })
     }
 
+    /// Whether a failed occurrence needs a dead letter of its own.
+    ///
     /// A failed job is itself a dead letter. The failed run of a schedule is retained and can be
     /// retried, so it needs a dead letter only to send a copy. Other failure classes mean that
     /// there is no job or run, for example because it was rejected.
@@ -157,12 +160,12 @@ impl Shard<'_, '_> {
         policy: &Policy,
         class: FailureClass,
     ) -> Result<bool, StoreError> {
-        let is_retained = policy.callback.is_long_running()
+        let has_failed_job_or_run = policy.callback.is_long_running()
             && match class {
                 FailureClass::Expired => policy.callback.is_queue(),
                 _ => matches!(class, FailureClass::BadStatus | FailureClass::Timeout),
             };
-        Ok(!is_retained
+        Ok(!has_failed_job_or_run
             || !policy.callback.is_queue()
                 && (policy.dead_letter.is_some() || !self.belongs_to_schedule(task)?))
     }

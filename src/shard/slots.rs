@@ -1,5 +1,6 @@
-//! Slot migration: moves slots and their rows from a source shard to a target shard. The system
-//! shard tracks the migration and stores the slot map.
+//! Slot migration: moves slots and their rows from a source shard to a target shard. A *slot* is
+//! the unit in which data is assigned to shards, and every item's ID contains one. The system shard
+//! tracks the migration and stores the slot map.
 //!
 //! ```text
 //!   system shard   Begin ------------------------------------> Commit ---------------> End
@@ -198,12 +199,12 @@ impl Shard<'_, '_> {
     ) -> Result<Reply, StoreError> {
         let Migration { number, initial_shards, phase } = command;
         let mut owned = owned_slots(self.owned.clone(), self.group, initial_shards);
-        let is_finished = number <= owned.last_migration;
+        let is_already_applied = number <= owned.last_migration;
         match phase {
             MigrationPhase::Probe => return Ok(Reply::Done),
             MigrationPhase::ConfigureFeeds(settings) => self.configure_feeds(settings)?,
             MigrationPhase::Release { slots, term } => {
-                if !is_finished {
+                if !is_already_applied {
                     owned.slots.remove(&slots);
                     owned.last_migration = number;
                     self.set_owned_slots(owned.clone(), None);
@@ -216,7 +217,7 @@ impl Shard<'_, '_> {
                     restore: self.meta.restore,
                 }));
             }
-            _ if is_finished && !matches!(phase, MigrationPhase::Clear { .. }) => {
+            _ if is_already_applied && !matches!(phase, MigrationPhase::Clear { .. }) => {
                 return Ok(Reply::Exists);
             }
             MigrationPhase::Import { policies, rows } => {

@@ -67,8 +67,8 @@ impl Shard<'_, '_> {
         self.rows.put(Key::task_key(self.group, key), &row);
     }
 
-    /// Decides how to replace `holder`. `held` is the task that the leader put on hold, with its
-    /// dispatch status. An earlier request may have given the key to another task since then.
+    /// Decides how to replace `holder`. `held` is the holder that the leader saw and stopped
+    /// dispatching, with its dispatch status. An earlier request may have moved the key since then.
     pub(crate) fn plan_replacement(
         &self,
         key: IdempotencyHash,
@@ -81,7 +81,8 @@ impl Shard<'_, '_> {
             _ => DispatchStatus::Unknown,
         };
         let cursor = &holder.cursor;
-        // The leader's status also counts a task that the dispatcher is only reading.
+        // The leader's status alone is too pessimistic: it also reports a task as in flight while
+        // the dispatcher is only reading it.
         let maybe_in_flight = !cursor.waits_on_order
             && cursor.is_planned()
             && self.is_covered_by_watermark(cursor)

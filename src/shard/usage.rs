@@ -121,7 +121,7 @@ impl Shard<'_, '_> {
     pub(crate) fn store_usage(&mut self) -> Result<(), StoreError> {
         for (owner, usage) in std::mem::take(&mut self.usage) {
             let key = Key::usage(self.group, owner);
-            // Every task and dead letter has a size.
+            // Every task and dead letter has a size, so a row without bytes counts nothing.
             match usage.bytes_without_history() + usage.history_bytes {
                 0 => self.rows.delete(key),
                 _ => self.rows.put_if_changed(key, &usage)?,

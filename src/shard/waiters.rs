@@ -106,6 +106,7 @@ impl Shard<'_, '_> {
         Ok(())
     }
 
+    /// Moves an attempt that may have submitted its job or run to another state of the diagram.
     fn set_submitted(
         &mut self,
         id: ItemId,

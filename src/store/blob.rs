@@ -6,6 +6,7 @@
 //! ```text
 //!   file     header | record | record | ... | footer
 //!   record   key size | value size | expiration | header CRC | body CRC | key | compressed value
+//!   offset   0          8            16           24           28         32
 //! ```
 
 use std::collections::BTreeMap;

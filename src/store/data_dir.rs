@@ -30,6 +30,9 @@ const IDENTITY_FILE: &str = "boomerang.json";
 const LOCK_FILE: &str = "lock";
 const IDENTITY_TEMP_FILE: &str = "boomerang.json.new";
 const RESTORING_FILE: &str = "boomerang.json.restoring";
+/// A directory with only these counts as empty. A new file system contains `lost+found`, and an
+/// interrupted first start can leave the other two.
+const HARMLESS_FILES: [&str; 3] = ["lost+found", LOCK_FILE, IDENTITY_TEMP_FILE];
 
 #[derive(Debug, thiserror::Error)]
 pub enum DataDirError {
@@ -199,11 +202,10 @@ fn check_unused(path: &Path) -> Result<(), DataDirError> {
     }
     let entries = if_found(std::fs::read_dir(path)).map_err(io_error(path, "list it"))?;
     let Some(entries) = entries else { return Ok(()) };
-    // A new file system contains `lost+found`, and an interrupted first start can leave the lock
-    // file and the temporary file.
-    if entries.filter_map(Result::ok).any(|entry| {
-        !["lost+found", LOCK_FILE, IDENTITY_TEMP_FILE].iter().any(|name| entry.file_name() == *name)
-    }) {
+    if entries
+        .filter_map(Result::ok)
+        .any(|entry| !HARMLESS_FILES.iter().any(|name| entry.file_name() == *name))
+    {
         return Err(DataDirError::NotADataDir { path: display_path });
     }
     Ok(())
@@ -248,14 +250,14 @@ impl DataDir {
         supported: Format,
     ) -> Result<(), DataDirError> {
         match read_identity_file(path)? {
-            Some(text) => check(&text, expected, path, supported).map(drop),
+            Some(text) => parse_and_check(&text, expected, path, supported).map(drop),
             None => check_unused(path),
         }
     }
 
     /// Locks the directory, and checks that its identity matches `expected` and that its format is
-    /// no newer than `supported`. Initializes an empty or missing directory with `expected`, and
-    /// changes no other; see [`DataDir::claim`].
+    /// no newer than `supported`. Initializes an empty or missing directory with `expected`. An
+    /// existing data directory is left unchanged until [`DataDir::claim`].
     pub fn open(path: &Path, expected: &Identity, supported: Format) -> Result<Self, DataDirError> {
         let io = |verb| io_error(path, verb);
         std::fs::create_dir_all(path).map_err(io("create it"))?;
@@ -270,7 +272,7 @@ impl DataDir {
         let identity = if has_identity {
             let text =
                 std::fs::read_to_string(&identity_path).map_err(io("read boomerang.json"))?;
-            check(&text, expected, path, supported)?
+            parse_and_check(&text, expected, path, supported)?
         } else {
             write_synced(path, expected).map_err(io("write boomerang.json"))?;
             expected.clone()
@@ -354,7 +356,7 @@ impl RestoreDir {
     }
 
     fn has_other_files(path: &Path) -> std::io::Result<bool> {
-        let mut allowed = vec!["lost+found", LOCK_FILE, IDENTITY_TEMP_FILE];
+        let mut allowed = HARMLESS_FILES.to_vec();
         if path.join(RESTORING_FILE).exists() {
             allowed.extend([RESTORING_FILE, "db", "staging"]);
         }
@@ -480,7 +482,7 @@ fn parse(text: &str, dir: &Path, supported: Format) -> Result<Identity, DataDirE
     Ok(identity)
 }
 
-fn check(
+fn parse_and_check(
     text: &str,
     expected: &Identity,
     dir: &Path,

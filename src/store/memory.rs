@@ -1,5 +1,5 @@
-//! A disk for simulations: the real log on [simulated files](crate::log::test_util::simulated), and an
-//! in-memory engine that models RocksDB. A crash keeps only the flushed state.
+//! A disk for simulations: the real log on [simulated files](crate::log::test_util::simulated),
+//! and an in-memory engine that models RocksDB. A crash keeps only the flushed state.
 //!
 //! The engine also checks the rules for write-once rows, and panics on a violation. In RocksDB,
 //! which deletes those rows with `SingleDelete`, the same violation would silently corrupt data.
@@ -262,7 +262,7 @@ impl Engine for MemoryEngine {
 
     fn iter_state(&self, from: &Key, until: &Key) -> Box<dyn PinnedRows + '_> {
         Box::new(LiveRows {
-            disk: self,
+            engine: self,
             from: from.as_ref().to_vec(),
             until: until.clone(),
             current: None,
@@ -280,7 +280,7 @@ impl Engine for MemoryEngine {
     }
 
     fn stage(&self, group: GroupId, _dir: PathBuf) -> Result<Box<dyn StagedRows>, StoreError> {
-        Ok(Box::new(StagedInMemory { disk: self.clone(), group, rows: Vec::new() }))
+        Ok(Box::new(StagedInMemory { engine: self.clone(), group, rows: Vec::new() }))
     }
 }
 
@@ -311,7 +311,7 @@ impl PinnedRows for CopiedRows {
 
 /// Looks up each row when it is requested, so later writes are visible.
 struct LiveRows<'a> {
-    disk: &'a MemoryEngine,
+    engine: &'a MemoryEngine,
     from: Vec<u8>,
     until: Key,
     current: Option<Row>,
@@ -319,8 +319,9 @@ struct LiveRows<'a> {
 
 impl PinnedRows for LiveRows<'_> {
     fn next(&mut self) -> Result<Option<BorrowedRow<'_>>, StoreError> {
-        self.current =
-            range(&self.disk.lock().visible, &self.from, Some(self.until.as_ref())).next().map(row);
+        self.current = range(&self.engine.lock().visible, &self.from, Some(self.until.as_ref()))
+            .next()
+            .map(row);
         let Some((key, value)) = &self.current else { return Ok(None) };
         self.from = [key.as_slice(), &[0]].concat();
         Ok(Some((key.as_slice(), value.as_slice())))
@@ -328,7 +329,7 @@ impl PinnedRows for LiveRows<'_> {
 }
 
 struct StagedInMemory {
-    disk: MemoryEngine,
+    engine: MemoryEngine,
     group: GroupId,
     rows: Vec<Row>,
 }
@@ -349,7 +350,7 @@ impl StagedRows for StagedInMemory {
         let changes = std::iter::once(Change::DeleteRange(from.into_bytes(), until.into_bytes()))
             .chain(puts)
             .collect();
-        let mut contents = self.disk.lock();
+        let mut contents = self.engine.lock();
         contents.write(changes);
         contents.flush();
         Ok(())

@@ -49,6 +49,7 @@ impl OwnerIndex {
     ) -> Result<(), StoreError> {
         let mut last = None;
         engine.write_state(&mut writes.inspect(|(key, _)| {
+            // Consecutive rows often have the same owner. Record it only once.
             if let Some(prefix @ (group, index, owner)) = parse_index_prefix(key.as_ref())
                 && last.replace(prefix) != Some(prefix)
             {

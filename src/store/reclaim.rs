@@ -199,7 +199,8 @@ struct LastCheck {
     /// The sizes of the files and memtables at the last measurement.
     measured_sizes: (u64, u64),
     live_bytes: u64,
-    /// Corrects a measurement that was so low that it caused a compaction that freed nothing.
+    /// Scales `live_bytes`. It is above 100 if the last compaction freed almost nothing, because
+    /// the measurement was too low.
     live_percent: u64,
 }
 
@@ -231,7 +232,8 @@ fn is_mostly_tombstones(files: &[LiveFile]) -> bool {
     let is_loaded = files.iter().all(|file| file.num_entries > 0);
     let entries: u64 = files.iter().map(|file| file.num_entries).sum();
     let tombstones: u64 = files.iter().map(|file| file.num_deletions).sum();
-    // Each tombstone hides one more entry, the row that it deletes.
+    // Each tombstone also hides the row that it deletes, so at a quarter, half of all entries are
+    // dead.
     is_loaded && tombstones >= TOMBSTONES_MIN && 4 * tombstones >= entries
 }
 
@@ -307,21 +309,22 @@ impl Shared {
         let live_bytes = last.live_bytes * last.live_percent / 100;
         let headroom = self.headroom.load(Relaxed);
         let is_worthwhile = frees_enough(bytes, live_bytes, headroom);
+        let nearly_all_bytes = bytes - bytes / 20;
         // The first compaction is useless if the dead bytes are already counted as garbage.
-        let is_all_garbage = live_bytes + self.garbage_bytes() > bytes - bytes / 20;
+        let is_all_garbage = live_bytes + self.garbage_bytes() > nearly_all_bytes;
         if (is_worthwhile && !is_all_garbage) || is_mostly_tombstones(&self.db.live_files()?) {
             let had_snapshots = self.has_snapshots();
             let output_bytes = self.compact(Blobs::Keep, self.free_bytes())?;
             let kept_bytes = output_bytes.saturating_sub(self.garbage_bytes());
-            let was_futile = kept_bytes > bytes - bytes / 20 && !had_snapshots;
+            let was_futile = kept_bytes > nearly_all_bytes && !had_snapshots;
             last.live_percent = match was_futile {
                 true => (100 * kept_bytes / last.live_bytes.max(1)).clamp(100, 400),
                 false => 100,
             };
         }
         let bytes = self.file_bytes();
-        // Half of the usual amount suffices. Otherwise, a sample that is slightly too low would
-        // cause the first compaction again and again, but never the second.
+        // Count the garbage twice. Otherwise, a sample that is slightly too low would cause the
+        // first compaction again and again, but never the second.
         let has_much_garbage =
             frees_enough(bytes, bytes.saturating_sub(2 * self.garbage_bytes()), headroom);
         let has_small_files =
@@ -365,7 +368,7 @@ impl Shared {
             }
             set_file_bytes((output_bytes / 16).clamp(MIB, FILE_BYTES));
         }
-        let input = self.db.live_files().map(|mut files| files.pop());
+        let any_input_file = self.db.live_files().map(|mut files| files.pop());
         let mut options = CompactOptions::default();
         // Let automatic compactions continue, or newly flushed files would accumulate until writes
         // stall.
@@ -384,7 +387,7 @@ impl Shared {
         }
         // RocksDB's C API drops the compaction's status, but success replaces every file.
         let files = self.db.live_files()?;
-        if input?.is_some_and(|input| files.iter().any(|file| file.name == input.name)) {
+        if any_input_file?.is_some_and(|input| files.iter().any(|file| file.name == input.name)) {
             return Err(ReclaimError::Unfinished);
         }
         let last_level = files.iter().map(|file| file.level).max();

@@ -2,6 +2,11 @@
 //!
 //! Each write call is one batch, which bypasses RocksDB's write-ahead log. A flush contains whole
 //! batches in order.
+//!
+//! The *state* is the rows of all Raft groups, in one column family. [`Engine::tune`] adapts the
+//! engine to the workload: it sizes the block cache, defers compactions during a *bulk load* (many
+//! inserts and almost no deletions), and pauses them while the disk is too full. A read that finds
+//! bit rot records it in the database directory.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -314,7 +319,7 @@ impl RocksEngine {
     }
 
     /// Like [`Self::background_error`], but also records bit rot for the next startup.
-    fn engine_error(
+    fn foreground_error(
         &self,
         verb: &'static str,
         object: &'static str,
@@ -442,7 +447,7 @@ impl Engine for RocksEngine {
         self.traffic.count_writes(puts, batch.len() as u64 - puts);
         let mut options = WriteOptions::default();
         options.disable_wal(true);
-        self.db.write_opt(batch, &options).map_err(self.engine_error("write", "state"))
+        self.db.write_opt(batch, &options).map_err(self.foreground_error("write", "state"))
     }
 
     fn flush_state(&self, wait: bool) -> Result<(), StoreError> {
@@ -452,24 +457,24 @@ impl Engine for RocksEngine {
             // RocksDB declined the flush because writes are stalled. A caller that does not wait
             // accepts that the flush may be skipped.
             Err(error) if !wait && error.kind() == ErrorKind::TryAgain => Ok(()),
-            flushed => flushed.map_err(self.engine_error("flush", "state")),
+            flushed => flushed.map_err(self.foreground_error("flush", "state")),
         }
     }
 
     fn get(&self, key: &Key) -> Result<Option<Vec<u8>>, StoreError> {
-        self.db.get_cf(&self.family_to_read(1), key).map_err(self.engine_error("read", "state"))
+        self.db.get_cf(&self.family_to_read(1), key).map_err(self.foreground_error("read", "state"))
     }
 
     fn get_state_many(&self, keys: &[Key]) -> Result<Vec<Option<Vec<u8>>>, StoreError> {
         multi_get::get_many(&self.db, &self.family_to_read(keys.len()), keys)
-            .map_err(self.engine_error("read", "state"))
+            .map_err(self.foreground_error("read", "state"))
     }
 
     fn get_durable_state(&self, key: &Key) -> Result<Option<Vec<u8>>, StoreError> {
         let mut options = ReadOptions::default();
         options.set_read_tier(ReadTier::Persisted);
         let value = self.db.get_cf_opt(&self.family(), key, &options);
-        value.map_err(self.engine_error("read", "the durable state"))
+        value.map_err(self.foreground_error("read", "the durable state"))
     }
 
     fn scan(&self, from: &Key, until: &Key, visitor: RowVisitor<'_>) -> Result<(), StoreError> {
@@ -482,7 +487,7 @@ impl Engine for RocksEngine {
             }
             iterator.next();
         }
-        iterator.status().map_err(self.engine_error("scan", "state"))
+        iterator.status().map_err(self.foreground_error("scan", "state"))
     }
 
     fn scan_back(&self, from: &Key, until: &Key, limit: usize) -> Result<Vec<Row>, StoreError> {
@@ -498,7 +503,7 @@ impl Engine for RocksEngine {
             }
             iterator.prev();
         }
-        iterator.status().map_err(self.engine_error("scan", "state"))?;
+        iterator.status().map_err(self.foreground_error("scan", "state"))?;
         Ok(rows)
     }
 
@@ -650,7 +655,7 @@ impl PinnedRows for PinnedIterator<'_> {
         {
             return Err(match self.is_background {
                 true => self.engine.background_error("scan", "state")(error),
-                false => self.engine.engine_error("scan", "state")(error),
+                false => self.engine.foreground_error("scan", "state")(error),
             });
         }
         Ok(self.iterator.item())
@@ -1010,13 +1015,14 @@ mod tests {
             }
             files()
         };
-        // Write to a single key, so that the resulting file is no larger than the others.
+        // Start a bulk load. Write to a single key, so that its file is no larger than the others.
         engine.write_state(&mut (0..160_000).map(|_| (key(0), Write::Put(Vec::new())))).unwrap();
         engine.tune(Duration::from_secs(1));
         let before = add(0..1);
         assert_eq!(add(1..12), before + 11);
         assert!(add(12..16) < 8, "sixteen files should trigger a compaction");
         assert!(add(16..26) > 10);
+        // Two seconds without writes end the bulk load.
         engine.tune(Duration::from_secs(2));
         assert!(files() <= 10, "{} files are left", files());
     }
@@ -1081,6 +1087,7 @@ mod tests {
         engine.set_compaction_mode(true).unwrap();
         for n in 0..STATE_FILES_MAX.unsigned_abs() + 10 {
             let value = || Write::Put((0..400).map(|_| rand::random()).collect());
+            // Files alternate between 1 and 51 rows, so no two neighbors are similarly sized.
             let mut rows = (0..=n % 2 * 50).map(|row| (key(100 * n + row), value()));
             engine.write_state(&mut rows).unwrap();
             engine.flush_state(true).unwrap();

@@ -73,7 +73,7 @@ impl CacheState {
 pub(crate) struct WriteGuard<'a> {
     cache: &'a RowCache,
     /// [`CacheState::writes_completed`] at the first invalidation, if there was one.
-    started_at: Option<u64>,
+    writes_completed_at_start: Option<u64>,
     /// The new values of the evicted rows.
     updates: CachedRows,
 }
@@ -104,7 +104,7 @@ impl RowCache {
     }
 
     pub fn start_write(&self) -> WriteGuard<'_> {
-        WriteGuard { cache: self, started_at: None, updates: HashMap::new() }
+        WriteGuard { cache: self, writes_completed_at_start: None, updates: HashMap::new() }
     }
 }
 
@@ -130,17 +130,17 @@ impl WriteGuard<'_> {
 
     /// Caches the new values. Call it only if the engine has stored them.
     pub fn succeed(mut self) {
-        let Some(started_at) = self.started_at else { return };
+        let Some(writes_completed_at_start) = self.writes_completed_at_start else { return };
         let mut state = self.cache.0.lock();
-        if state.writes_in_progress == 1 && state.writes_completed == started_at {
+        if state.writes_in_progress == 1 && state.writes_completed == writes_completed_at_start {
             self.updates.drain().for_each(|(key, value)| state.insert(key, value));
         }
     }
 
     fn evict<T>(&mut self, evict: impl FnOnce(&mut CacheState) -> T) -> T {
         let mut state = self.cache.0.lock();
-        if self.started_at.is_none() {
-            self.started_at = Some(state.writes_completed);
+        if self.writes_completed_at_start.is_none() {
+            self.writes_completed_at_start = Some(state.writes_completed);
             state.writes_in_progress += 1;
         }
         evict(&mut state)
@@ -149,7 +149,7 @@ impl WriteGuard<'_> {
 
 impl Drop for WriteGuard<'_> {
     fn drop(&mut self) {
-        if self.started_at.is_some() {
+        if self.writes_completed_at_start.is_some() {
             let mut state = self.cache.0.lock_ignoring_poison();
             state.writes_in_progress -= 1;
             state.writes_completed += 1;

@@ -43,6 +43,10 @@ struct Progress {
 }
 
 impl Progress {
+    fn is_in_pass(self) -> bool {
+        self.last_file != 0
+    }
+
     fn load(path: &Path) -> Option<Self> {
         let bytes = std::fs::read(path).ok()?;
         let fields: [[u8; 8]; 4] = bytes.as_chunks::<8>().0.try_into().ok()?;
@@ -69,7 +73,7 @@ pub async fn run(store: Store, database: PathBuf, bytes_per_second: u64, metrics
     let mut scrub = Scrub { store, database, bytes_per_second, metrics, progress };
     scrub.publish_completion();
     sleep(START_DELAY).await;
-    if progress.last_file != 0 {
+    if progress.is_in_pass() {
         scrub.run_pass().await;
     }
     loop {
@@ -115,7 +119,7 @@ impl Scrub {
     async fn run_pass(&mut self) -> u64 {
         let store = self.store.clone();
         let files = unblock(move || live_files(&store)).await;
-        if self.progress.last_file == 0 {
+        if !self.progress.is_in_pass() {
             let last_file = files.keys().copied().max().unwrap_or(0);
             self.progress = Progress { file: 0, position: 0, last_file, ..self.progress };
         }
@@ -196,7 +200,7 @@ impl Scrub {
         .await
     }
 
-    /// One failed read must not cost the node its store.
+    /// Tries again after an error, because one failed read must not cost the node its store.
     async fn verify_twice<V: Verify>(
         &mut self,
         path: &Path,

@@ -213,6 +213,8 @@ impl Verify for Verifier {
 }
 
 impl Verifier {
+    /// The footer's fields, by offset: 0 checksum type, 5 checksum, 9 checksum base, 13 size of the
+    /// metaindex, 41 format version, 45 magic number.
     fn read_footer(&mut self) -> Result<(), VerifyError> {
         let start = self.file_bytes - FOOTER_BYTES;
         let mut footer = self.file.read(start, self.file_bytes)?;

@@ -5,7 +5,7 @@
 //! each sync. If the recovered log ends before that number, synced records were lost.
 //!
 //! The marker file is not synced, so after a power loss it can be about 30 seconds out of date. A
-//! marker that is missing, corrupt or from another store proves nothing, and excuses nothing.
+//! marker that is missing, corrupt or from another store is ignored.
 
 use std::fs::{File, OpenOptions};
 use std::os::unix::fs::FileExt;
@@ -71,6 +71,7 @@ mod tests {
         std::fs::remove_file(database.join(segment)).unwrap();
 
         let store = Store::open(&database).unwrap();
+        // The write and its sync record are lost.
         assert_eq!(store.missing_by_marker(&marker).unwrap(), 2);
         assert_eq!(Store::open(&other).unwrap().missing_by_marker(&marker).unwrap(), 0);
         let line = std::fs::read(&marker).unwrap();

@@ -63,7 +63,8 @@ impl Syncer {
         (syncer.clone(), SyncerThread { syncer, thread: Some(thread) })
     }
 
-    /// Calls `callback` after the earlier ones, once all earlier log writes are durable or the sync has failed.
+    /// Calls `callback` after the earlier ones, once all earlier log writes are durable or the sync
+    /// has failed.
     pub(crate) fn after_sync(&self, callback: Callback) {
         self.shared.requests.fetch_add(1, Ordering::Relaxed);
         let mut queue = self.shared.queue.lock();

@@ -36,9 +36,9 @@ const STATE_ROWS_PER_WRITE: usize = 4_096;
 const STATE_BYTES_PER_WRITE: usize = 2 * 1024 * 1024;
 /// Maximum number of rows in a state write that the caller may perform inline. It takes about
 /// half a millisecond, and covers the entry of a typical batch from an SDK.
-const SMALL_ROWS: usize = 512;
+const INLINE_ROWS_MAX: usize = 512;
 /// Maximum size of a state write that the caller may perform inline.
-const SMALL_BYTES: usize = 128 * 1024;
+const INLINE_BYTES_MAX: usize = 128 * 1024;
 
 type ResultSender = oneshot::Sender<Result<(), Arc<StoreError>>>;
 
@@ -190,8 +190,8 @@ impl Writer {
             return self.store.write_state(writes).map_err(Arc::new);
         };
         let bytes = state_bytes(&writes);
-        if writes.len() <= SMALL_ROWS
-            && bytes <= SMALL_BYTES
+        if writes.len() <= INLINE_ROWS_MAX
+            && bytes <= INLINE_BYTES_MAX
             && let Some(_permit) = shared.try_acquire()
         {
             let written = self.store.write_state(writes).map_err(Arc::new);

@@ -39,8 +39,30 @@ const LARGE: Scale = Scale { seeds: 30, steps: 60_000, ids: 20_000, validate_eve
 /// Phases per walk. Each phase picks its own operation weights.
 const PHASES: usize = 8;
 
-/// Relative frequency of each operation: expire after a random time step, expire at the next wake,
-/// requeue recently expired timers, cancel, reschedule, look up, cancel the last timer, insert.
+#[derive(Clone, Copy)]
+enum Operation {
+    ExpireAfterRandomTime,
+    ExpireAtNextWake,
+    RequeueExpired,
+    Cancel,
+    Reschedule,
+    LookUp,
+    CancelLast,
+    Insert,
+}
+
+const OPERATIONS: [Operation; 8] = [
+    Operation::ExpireAfterRandomTime,
+    Operation::ExpireAtNextWake,
+    Operation::RequeueExpired,
+    Operation::Cancel,
+    Operation::Reschedule,
+    Operation::LookUp,
+    Operation::CancelLast,
+    Operation::Insert,
+];
+
+/// The relative frequency of each of the [`OPERATIONS`], in the same order.
 type Weights = [u32; 8];
 
 const WEIGHTS: [Weights; 5] = [
@@ -204,8 +226,8 @@ impl Pair {
     fn step(&mut self, rng: &mut StdRng, weights: Weights, id: u64) {
         let now_ms = self.model.now_ms;
         let tick_ms = self.config.tick_ms;
-        match draw(rng, weights) {
-            0 => {
+        match OPERATIONS[draw(rng, weights)] {
+            Operation::ExpireAfterRandomTime => {
                 let distance = distance_ms(rng, tick_ms);
                 let goes_back = rng.random_bool(0.1);
                 let to_ms = if goes_back {
@@ -216,11 +238,11 @@ impl Pair {
                 let is_bounded = rng.random_bool(0.3);
                 self.expire(to_ms, if is_bounded { rng.random_range(0..4) } else { UNBOUNDED });
             }
-            1 => {
+            Operation::ExpireAtNextWake => {
                 let wake_ms = self.wheel.next_wake_ms().unwrap_or(now_ms);
                 self.expire(wake_ms, rng.random_range(0..30));
             }
-            2 => {
+            Operation::RequeueExpired => {
                 let count = if self.last_expired.is_empty() {
                     0
                 } else {
@@ -232,18 +254,18 @@ impl Pair {
                     assert_eq!(self.wheel.requeue(due_ms, id), self.model.requeue(due_ms, id));
                 }
             }
-            3 => assert_eq!(self.wheel.cancel(&id), self.model.cancel(id)),
-            4 => {
+            Operation::Cancel => assert_eq!(self.wheel.cancel(&id), self.model.cancel(id)),
+            Operation::Reschedule => {
                 let due_ms = due_ms(rng, now_ms, tick_ms);
                 let old_due_ms = self.model.cancel(id);
                 assert!(self.model.insert(due_ms, id));
                 assert_eq!(self.wheel.reschedule(due_ms, id), old_due_ms);
             }
-            5 => {
+            Operation::LookUp => {
                 assert_eq!(self.wheel.due_of(&id), self.model.due_of(id));
                 assert_eq!(self.wheel.contains(&id), self.model.due_of(id).is_some());
             }
-            6 => match self.wheel.last() {
+            Operation::CancelLast => match self.wheel.last() {
                 Some((due_ms, id)) => {
                     assert!(
                         self.model.by_id[&id].0 > self.model.reached,
@@ -259,7 +281,7 @@ impl Pair {
                     "last() should find a timer that is not ready yet"
                 ),
             },
-            _ => {
+            Operation::Insert => {
                 let due_ms = due_ms(rng, now_ms, tick_ms);
                 assert_eq!(self.wheel.insert(due_ms, id), self.model.insert(due_ms, id));
             }

@@ -84,6 +84,7 @@ impl Condition {
     /// check that a later one is safe to evaluate. `compared` accumulates the number of bytes
     /// compared.
     pub fn evaluate(&self, scope: &Scope, compared: &Cell<usize>) -> Result<bool, Invalid> {
+        // Stops at the first part that fails or evaluates to `decisive`.
         let short_circuit = |parts: &[Self], decisive: bool| {
             parts
                 .iter()

@@ -264,6 +264,7 @@ impl<'a> Outline<'a> {
                 ids[0]
             ))
         })?;
+        // Renumber the steps: `numbers` maps a position in the document to the topological order.
         let mut numbers = vec![0; sorted.len()];
         sorted.iter().enumerate().for_each(|(number, at)| numbers[*at] = number);
         step_fields.sort_by_cached_key(|(id, _)| numbers[positions[id]]);
@@ -367,13 +368,8 @@ fn read_fan_out(
     let (list, (templates, work)) = if let Some(reader) = step.get("for_each") {
         let (list, shape) = resolver.typed(&reader, Types::ARRAY.or(Types::INTEGER))?;
         resolver.item = Some(shape.item());
-        (
-            list,
-            (
-                Vec::new(),
-                vec![Work::read(step, &[keys, &["for_each", "limit"]].concat(), secret, resolver)?],
-            ),
-        )
+        let work = Work::read(step, &[keys, &["for_each", "limit"]].concat(), secret, resolver)?;
+        (list, (Vec::new(), vec![work]))
     } else {
         step.allow_only(&[keys, &["children", "templates", "limit"]].concat())?;
         let (list, _) = resolver.typed(&step.require("children")?, Types::ARRAY)?;
@@ -388,6 +384,7 @@ fn read_fan_out(
     };
     let limit = step.read("limit", |limit| limit.number(1..=LIMIT_MAX))?.unwrap_or(LIMIT_MAX);
     let fan_out = FanOutSpec { limit, collects_outputs: false, list, templates };
+    // A list without placeholders can be validated now, instead of failing a run.
     if fan_out.list.is_fixed() {
         fan_out
             .groups(&fan_out.list.render(&Scope::default())?)

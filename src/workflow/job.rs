@@ -64,16 +64,17 @@ impl JobTemplate {
     ) -> Result<Self, Invalid> {
         let command = step.or_default("command", |reader| read_command(reader, resolver))?;
         let env = step.or_default("env", |all| all.map(|value| resolver.text(value)))?;
-        let is_name = |name: &str| {
+        let is_env_name = |name: &str| {
             !name.is_empty() && name.bytes().all(|c| c.is_ascii_alphanumeric() || c == b'_')
         };
-        if let Some(name) = env.keys().find(|name| !is_name(name)) {
+        if let Some(name) = env.keys().find(|name| !is_env_name(name)) {
             return Err(step
                 .require("env")?
                 .invalid(format!("'{}' is not a valid environment variable name", excerpt(name))));
         }
         let concurrency_key = step.or_default("concurrency_key", |key| resolver.text(key))?;
         let labels = step.or_default("labels", |all| all.map(|value| resolver.text(value)))?;
+        // Validate the keys, and the literal text before each value's first reference.
         Tags::new("", labels.iter().map(|(key, text)| (key.clone(), text.start.clone())))
             .map_err(|error| step.object.invalid(error))?;
         let handler = step.or_default("handler", Reader::literal)?;
@@ -133,7 +134,7 @@ impl JobTemplate {
         let content_type = if payload.is_empty() { "" } else { "application/json" }.to_owned();
         let concurrency_key = self.concurrency_key.render(scope)?;
         check_size("concurrency_key", concurrency_key.len(), KEY_BYTES_MAX)?;
-        let values = NewJob {
+        let rendered = NewJob {
             concurrency_key,
             labels: self.render_labels(scope)?.labels().iter().cloned().collect(),
             input: Some(JobInput { payload, command, ..JobInput::default() }),
@@ -141,7 +142,7 @@ impl JobTemplate {
             ..NewJob::default()
         };
         // Protobuf merges concatenated messages when decoding.
-        Ok([&self.fixed[..], &encode_job(values)].concat().into())
+        Ok([&self.fixed[..], &encode_job(rendered)].concat().into())
     }
 
     /// The step's labels, and as many of the run's other labels as the limit allows.

@@ -42,11 +42,11 @@ impl Json {
     /// Like [`Self::value`], but converts input that is not JSON to a string.
     pub(crate) fn value_or_text(field: &str, bytes: &[u8]) -> Result<Self, Invalid> {
         Self::value(field, bytes).or_else(|error| {
-            match bytes.len() > VALUE_BYTES_MAX || as_json(bytes).is_some() {
-                true => Err(error),
-                false => {
-                    Self::value(field, Self::string(&String::from_utf8_lossy(bytes)).0.as_bytes())
-                }
+            let is_plain_text = bytes.len() <= VALUE_BYTES_MAX && as_json(bytes).is_none();
+            if is_plain_text {
+                Self::value(field, Self::string(&String::from_utf8_lossy(bytes)).0.as_bytes())
+            } else {
+                Err(error)
             }
         })
     }
@@ -55,7 +55,7 @@ impl Json {
     /// deeper than [`DEPTH_MAX`].
     pub(crate) fn compact(field: &str, mut text: &str) -> Result<Self, Invalid> {
         let mut out = String::with_capacity(text.len());
-        let mut previous = "";
+        let mut previous_token = "";
         // The keys seen so far in each enclosing object. The set for an array stays empty.
         let mut enclosing_keys = Vec::new();
         while let Some(first) = text.as_bytes().first() {
@@ -71,7 +71,7 @@ impl Json {
                 b':' => insert_key(
                     field,
                     enclosing_keys.last_mut().expect("a colon is inside an object"),
-                    previous,
+                    previous_token,
                 )?,
                 _ => {}
             }
@@ -79,7 +79,7 @@ impl Json {
                 text.split_at(if *first == b'"' { string_len(text.as_bytes()) } else { 1 });
             if !first.is_ascii_whitespace() {
                 out.push_str(token);
-                previous = token;
+                previous_token = token;
             }
             text = rest;
         }
@@ -144,6 +144,7 @@ pub(crate) fn fold_case(key: &str) -> impl Iterator<Item = char> {
     })
 }
 
+/// Returns `bytes` as text if they are valid JSON.
 fn as_json(bytes: &[u8]) -> Option<&str> {
     str::from_utf8(bytes).ok().filter(|text| serde_json::from_str::<IgnoredAny>(text).is_ok())
 }
@@ -278,6 +279,8 @@ impl<'a> Node<'a> {
         };
         let wanted_index = wanted.parse::<usize>().ok();
         let mut index = 0;
+        // At each test of the loop, `rest` starts with a bracket, a brace or a comma. The loop goes
+        // on after a match, to check the remaining keys and to find the end of this value.
         let mut rest = self.0;
         while !rest.starts_with([']', '}']) {
             let mut value = Self(&rest[1..]);
@@ -288,6 +291,7 @@ impl<'a> Node<'a> {
                 if !is_wanted && fold_case(&key).eq(fold_case(wanted)) {
                     return Err(format!("key '{key}' differs from '{wanted}' only by case"));
                 }
+                // Skip the key and the colon.
                 value = Self(&value.rest()[1..]);
             }
             rest = if is_wanted { value.follow(inner_path, found)? } else { value.rest() };
@@ -311,6 +315,7 @@ impl<'a> Node<'a> {
         self.normalized(|number| {
             match (number.text().parse::<i128>(), number.as_f64().unwrap_or_default()) {
                 (Ok(integer), _) => integer.to_string(),
+                // A whole number that fits in an `i128`.
                 (_, float) if float.fract() == 0.0 && float.abs() < 1e38 => {
                     (float as i128).to_string()
                 }
@@ -319,23 +324,27 @@ impl<'a> Node<'a> {
         })
     }
 
-    fn normalized(self, number: fn(Self) -> String) -> String {
+    /// Sorts keys and normalizes escapes, at every depth.
+    fn normalized(self, format_number: fn(Self) -> String) -> String {
         match self.kind() {
             Kind::Null | Kind::Boolean => self.text().to_owned(),
-            Kind::Number => number(self),
+            Kind::Number => format_number(self),
             Kind::String => Json::string(&self.unquoted()).0,
             Kind::Array => {
                 format!(
                     "[{}]",
-                    self.items().map(|item| item.normalized(number)).collect::<Vec<_>>().join(",")
+                    self.items()
+                        .map(|item| item.normalized(format_number))
+                        .collect::<Vec<_>>()
+                        .join(",")
                 )
             }
             Kind::Object => {
                 let mut fields: Vec<_> = self.fields().collect();
                 fields.sort_by(|left, right| left.0.cmp(&right.0));
-                let fields = fields
-                    .iter()
-                    .map(|(key, value)| Json::string(key).0 + ":" + &value.normalized(number));
+                let fields = fields.iter().map(|(key, value)| {
+                    Json::string(key).0 + ":" + &value.normalized(format_number)
+                });
                 format!("{{{}}}", fields.collect::<Vec<_>>().join(","))
             }
         }

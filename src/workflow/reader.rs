@@ -50,6 +50,7 @@ impl<'a> Reader<'a> {
         }
     }
 
+    /// Rejects a value whose JSON text is longer than `bytes_max`.
     pub fn at_most(self, bytes_max: usize) -> Result<Self, Invalid> {
         check_size(&self.path, self.node.text().len(), bytes_max)
             .map(|()| self)
@@ -94,7 +95,7 @@ impl<'a> Reader<'a> {
         number.filter(|number| range.contains(number)).ok_or_else(out_of_range)
     }
 
-    /// Reads a duration in milliseconds, written as a number or as a string such as `1h30m`.
+    /// Reads a string such as `1h30m`, and returns the duration in milliseconds.
     pub fn duration(&self, range: RangeInclusive<u64>) -> Result<u64, Invalid> {
         let duration = self.string().ok().and_then(|text| parse_duration(&text).ok());
         let ms = duration.and_then(|duration| duration.as_millis().try_into().ok());

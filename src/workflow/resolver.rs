@@ -11,9 +11,10 @@ use crate::reader::{Reader, excerpt};
 use crate::schema::{Schema, Shape, Types};
 use crate::template::{Reference, Source, Template, Text};
 
-/// These limits bound how much data is read and scanned when a step starts.
+/// Maximum references in a step, and maximum number of other steps that they read. These limits
+/// bound how much data is read and scanned when a step starts.
 const REFERENCES_MAX: usize = 64;
-const READS_MAX: usize = 32;
+const STEPS_READ_MAX: usize = 32;
 const REFERENCE_BYTES_MAX: usize = 256;
 
 /// The properties of a step that are needed to resolve references to it.
@@ -21,6 +22,7 @@ pub(crate) struct StepDeclaration {
     pub number: StepNumber,
     pub output: Schema,
     pub fans_out: bool,
+    /// Whether the step waits for a step token, which `{{steps.ID.token}}` can reference.
     pub has_token: bool,
 }
 
@@ -101,6 +103,7 @@ impl<'a> Resolver<'a> {
         Ok((template, shape))
     }
 
+    /// Appends `node` to `out` as JSON text, with a placeholder for each string with references.
     fn append(&mut self, node: Node<'_>, out: &mut Template) -> Result<(), String> {
         match node.kind() {
             Kind::String => match self.parse(&node.unquoted())? {
@@ -134,6 +137,7 @@ impl<'a> Resolver<'a> {
         Ok(())
     }
 
+    /// Splits a string into literal text and references. `\{{` stands for literal braces.
     fn parse(&mut self, mut rest: &str) -> Result<Text, String> {
         let mut text = Text::default();
         while let Some((before, remainder)) = rest.split_once("{{") {
@@ -156,6 +160,7 @@ impl<'a> Resolver<'a> {
         Ok(text)
     }
 
+    /// Parses the text between `{{` and `}}`, and records its use. A final `?` makes it optional.
     fn reference(&mut self, expression: &str) -> Result<Reference, String> {
         if expression.len() > REFERENCE_BYTES_MAX {
             return Err(format!("is longer than {REFERENCE_BYTES_MAX} bytes"));
@@ -180,10 +185,10 @@ impl<'a> Resolver<'a> {
             self.child_reads.insert((step, index));
         }
         if self.used.len() > REFERENCES_MAX
-            || (self.used.len() > READS_MAX && self.reads().len() > READS_MAX)
+            || (self.used.len() > STEPS_READ_MAX && self.reads().len() > STEPS_READ_MAX)
         {
             return Err(format!(
-                "a step can have at most {REFERENCES_MAX} references, to at most {READS_MAX} \
+                "a step can have at most {REFERENCES_MAX} references, to at most {STEPS_READ_MAX} \
                  other steps"
             ));
         }

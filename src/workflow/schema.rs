@@ -12,8 +12,11 @@ use serde::{Deserialize, Serialize};
 use crate::json::{Json, Kind, Node, fold_case};
 use crate::reader::{Reader, excerpt};
 
+/// Maximum length of the lists `required` and `enum`.
 const ENTRIES_MAX: usize = 1_000;
 const NUMBER_BYTES_MAX: usize = 40;
+/// Maximum length of the path in a validation error.
+const ERROR_PATH_BYTES_MAX: usize = 900;
 const KEYWORDS: [&str; 14] = [
     "type",
     "properties",
@@ -96,6 +99,7 @@ impl Default for Types {
 
 impl fmt::Display for Types {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        // Both names match an integer. Print "number" if fractions are allowed, else "integer".
         let redundant = if self.overlap(Self::FRACTION) { Self::INTEGER } else { Self::NUMBER };
         let names =
             Self::NAMES.iter().filter(|(_, types)| *types != redundant && self.overlap(*types));
@@ -113,6 +117,7 @@ pub(crate) struct Schema {
     #[serde(skip)]
     folded: OnceLock<BTreeSet<String>>,
     required: BTreeSet<String>,
+    /// `additionalProperties`.
     additional: Option<bool>,
     items: Option<Box<Schema>>,
     /// The `enum` values, each as its [`Node::equality_key`].
@@ -124,6 +129,7 @@ pub(crate) struct Schema {
     count: Bounds,
 }
 
+/// The inclusive minimum and maximum.
 type Bounds = [Option<Json>; 2];
 
 impl Schema {
@@ -160,7 +166,7 @@ impl Schema {
     /// Validates `value`. The error includes the path of the first invalid part.
     pub fn check(&self, field: &str, value: Node<'_>) -> Result<(), Invalid> {
         self.validate(value).map_err(|mut error| {
-            error.inner_path = truncate_utf8(error.inner_path, 900);
+            error.inner_path = truncate_utf8(error.inner_path, ERROR_PATH_BYTES_MAX);
             error.in_field(field)
         })
     }
@@ -189,16 +195,16 @@ impl Schema {
                 check_bounds(&self.count, size(value.items().count()).node(), "its length ")?;
                 let Some(schema) = &self.items else { return Ok(()) };
                 value.items().enumerate().try_for_each(|(at, item)| {
-                    schema.validate(item).map_err(|error| below(at, error))
+                    schema.validate(item).map_err(|error| prepend_key(at, error))
                 })
             }
             Kind::Object => {
                 let mut keys = BTreeSet::new();
                 for (key, value) in value.fields() {
                     match self.properties.get(key.as_ref()) {
-                        Some(schema) => {
-                            schema.validate(value).map_err(|error| below(excerpt(&key), error))?
-                        }
+                        Some(schema) => schema
+                            .validate(value)
+                            .map_err(|error| prepend_key(excerpt(&key), error))?,
                         None if self.additional == Some(false) => {
                             return Err(Invalid::verbatim(excerpt(&key), "unknown field"));
                         }
@@ -235,8 +241,8 @@ impl Schema {
     }
 }
 
-/// Locates the error of a nested value, whose key or index is `key`.
-fn below(key: impl fmt::Display, error: Invalid) -> Invalid {
+/// Prepends the key or index of a nested value to the path of its error.
+fn prepend_key(key: impl fmt::Display, error: Invalid) -> Invalid {
     match error.inner_path.as_str() {
         "" => Invalid::verbatim(key, error.reason),
         path => Invalid::verbatim(format!("{key}.{path}"), error.reason),
@@ -260,6 +266,7 @@ fn check_bounds(bounds: &Bounds, number: Node<'_>, subject: &str) -> Result<(), 
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Shape<'a> {
     pub types: Types,
+    /// The value's own schema, for looking up its properties.
     object: Option<&'a Schema>,
     items: Option<&'a Schema>,
 }

@@ -96,6 +96,8 @@ impl Reference {
         }
     }
 
+    /// Returns `None` if the value is missing, which an optional reference tolerates, and an error
+    /// if it cannot be read.
     fn find(&self, scope: &Scope) -> Option<Result<Json, String>> {
         let lookup = |root: &Json, path: &[String]| {
             scope.add_scanned(root.as_str().len());
@@ -154,6 +156,7 @@ impl<T> Interpolated<T> {
         self.rest.push((placeholder, String::new()));
     }
 
+    /// Whether there are no placeholders, so that `start` is the whole text.
     pub fn is_fixed(&self) -> bool {
         self.rest.is_empty()
     }
@@ -198,7 +201,8 @@ impl Text {
             let value = value.node().unquoted();
             // A server may collapse an empty, `.` or `..` path segment even if it is
             // percent-encoded, which would change the path.
-            if matches!(&*value, "" | "." | "..") && !out.contains('?') {
+            let is_in_query = out.contains('?');
+            if matches!(&*value, "" | "." | "..") && !is_in_query {
                 return Err(Invalid::without_field(format!(
                     "{{{{{}}}}}: '{value}' is not allowed in a URL path",
                     reference.expression

@@ -22,6 +22,7 @@ fn scope(input: impl ToString) -> Scope {
     Scope { input: value(&input.to_string()), ..Scope::default() }
 }
 
+/// Resolves the step's work as if the time were 1,800,000,000,000 ms.
 fn resolve(step: Value, input: impl ToString) -> Result<ResolvedWork, Invalid> {
     only_step(step).work[0].resolve(&scope(input), 1_800_000_000_000)
 }
@@ -289,6 +290,7 @@ fn sizes_and_depths_are_bounded() {
         "more than 65536 bytes",
     );
     assert_rejected(render(json!("{{input}}".repeat(65)), 1), "64 references");
+    // Each control character becomes a six-byte escape, which exceeds the limit.
     assert_rejected(
         only_step(json!({"queue": "q"})).work[0].output(&vec![1; 20_000]),
         "output: more than",
@@ -323,6 +325,7 @@ fn long_chain_compiles_on_a_small_stack() {
     assert_rejected(chain(r#""9999""#), "-> 9901 -> 9900 more -> 0");
 }
 
+/// The search handles candidate ancestors in blocks of 128, so test nodes near those boundaries.
 #[test]
 fn ancestors_are_found_across_blocks() {
     // Node n depends on node n - 3, so its ancestors are the earlier nodes that are equal to n

@@ -1,5 +1,8 @@
 """The objects in a storage fixture: how to create them, and how a later release must continue them.
 
+An object is identified by its API path, such as "tasks/ID". Each `create_*` method leaves work
+unfinished, and the matching `check_*` method continues it after the upgrade or restore.
+
 `continue_work` runs against old fixtures too, so it must not require anything that they lack.
 """
 
@@ -89,12 +92,13 @@ class ObjectSet:
         self.check_dead_letters()
 
     def put(self, path, body):
+        """Stores an object, and adds it to `paths`."""
         self.node.call("PUT", path, body)
         self.paths.append(path)
         return path
 
     def add(self, path, state, action=None, body=None):
-        """Records a task, job or run once it has reached `state`."""
+        """Applies `action` to a task, job or run, waits for `state`, and adds it to `paths`."""
         if action:
             self.node.call("POST", f"{path}/{action}", body)
         self.node.wait_for(path, {"state": state})
@@ -158,8 +162,9 @@ class ObjectSet:
         return {"payload": f"{name} own", "delay": "30d", "callback": callback, "key": name, "idempotency_key": name, "labels": {"set": name}}
 
     def send_numbered_task(self):
-        """Creates a task with an `Origin`, which only the TCP protocol has. Returns the task's ID."""
-        # The numbers are those of proto/client.proto.
+        """Creates a task with an `Origin`, which deduplicates TCP requests. Returns its ID."""
+        # The field numbers are those of proto/client.proto. The task has a delay, a callback and
+        # the origin. The first envelope holds a handshake, and the second the session and the task.
         origin = field(1, self.name.encode()) + field(3, 1)
         task = field(2, 30 * 86_400_000) + field(25, field(1, 2) + field(2, OK.encode())) + field(29, origin)
         host, port = self.node.addresses["tcp"].split(":")

@@ -11,6 +11,7 @@ import sys
 
 GUARANTEED_FILES = ("callback.proto", "peer.proto")
 ENVELOPE = ".boomerang.BoomerangEnvelope"
+# Lower field numbers belong to the original protocol.
 FIRST_EXTENSION = 20
 # Nodes forward requests to each other in envelopes, and store parts of them. That does not apply to
 # these operations. Leave an operation out of this list unless you are sure.

@@ -67,6 +67,7 @@ def populate(node, name):
 
 def snapshot(node, sets):
     """Returns what the check of one data set expects."""
+    # Each set has three dead letters: one task and two jobs.
     node.wait_for("dead-letters", {"dead_letters": [{}] * 3 * len(sets)})
     paths = [path for objects in sets for path in objects.paths] + ["dead-letters", "schedules", "runs", "clients", "keys", "namespaces"]
     return {
@@ -171,6 +172,7 @@ def extract(archive, directory):
 
 
 def offset_of(expected):
+    """The clock offset that makes a node start 2 s after the fixture's time."""
     return round(expected["time"] + 2 - time.time())
 
 

@@ -202,6 +202,7 @@ class AmqpTest(Scenarios, unittest.TestCase):
         until("all tasks to finish", lambda: self.count() == 0)
         received = sorted(int(message.body) for message in self.broker.consume("restricted"))
         self.assertEqual(received, [number for number in range(100) if number % 10])
+        # The ten forbidden messages of the batch, and the two failures before it.
         self.assertEqual(len(self.cluster.request("GET", "/v1/dead-letters")["dead_letters"]), 12)
 
     def test_unknown_virtual_host_fails(self):

@@ -36,6 +36,7 @@ from nodes import FULL_SIZE, Cluster
 # Not a power of two, so that all bits of a key's hash matter.
 PARTITIONS = 7
 JAVA = ("java", "-Xmx512m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1", "-XX:-UsePerfData")
+# The broker's listeners, each with its security protocol.
 PROTOCOLS = {
     "CONTROLLER": "PLAINTEXT",
     "PLAINTEXT": "PLAINTEXT",
@@ -234,6 +235,7 @@ class Kafka(brokers.Broker):
         for segment in self.directory.glob(f"data/{topic}-[0-9]/*.log"):
             log = segment.read_bytes()
             while log:
+                # Byte 22 has the codec in its low bits. Bytes 8 to 11 hold the remaining length.
                 codecs.append(CODECS[log[22] & 7])
                 log = log[12 + int.from_bytes(log[8:12], "big") :]
         return codecs

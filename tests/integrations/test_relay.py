@@ -1,4 +1,8 @@
-"""Transactional enqueue: the SQL functions and `boomerang postgres relay`."""
+"""Transactional enqueue: the SQL functions and `boomerang postgres relay`.
+
+The functions add rows to an outbox table. A relay claims a batch of rows, applies each one by
+sending its request to the cluster, and then deletes them. Rejected rows move to `outbox_errors`.
+"""
 
 import os
 import signal
@@ -77,6 +81,7 @@ class RelayTest(unittest.TestCase):
         self.app = self.outbox.connect()
 
     def drain(self, *flags):
+        """Starts a relay, and returns it once the outbox is empty."""
         relay = self.outbox.start_relay(*flags)
         self.outbox.wait_until_empty()
         return relay
@@ -300,6 +305,7 @@ class RelayTest(unittest.TestCase):
         relay = self.outbox.connect("relay")
 
         def claim(since=None, bytes_max=1000, lease_ms=3_600_000):
+            """Claims up to two rows. The last result is ({seq: is a resend}, whether more wait)."""
             sql = "SELECT * FROM boomerang.outbox_claim(2, %s, %s, %s, true)"
             id, more, since = relay.execute(sql, [bytes_max, lease_ms, since]).fetchone()
             sql = "SELECT seq, resend_age_ms IS NOT NULL FROM boomerang.outbox_read(%s, 1000)"
@@ -502,6 +508,7 @@ class RelayTest(unittest.TestCase):
             with self.assertRaises(psycopg.errors.InsufficientPrivilege, msg=sql):
                 connection.execute(sql)
 
+        # The SQL functions must ignore functions that the caller puts on its search path.
         self.outbox.query("CREATE SCHEMA trap AUTHORIZATION shop")
         self.app.execute("""
             CREATE FUNCTION trap.clock_timestamp() RETURNS timestamptz RETURN NULL::timestamptz;
@@ -515,6 +522,7 @@ class RelayTest(unittest.TestCase):
 
     def test_checker_detects_injected_faults(self):
         orders = Orders(self.outbox)
+        # Drop the row of order 3. Change the ID of order 7's row, so that a resend duplicates it.
         self.outbox.query("""
             CREATE FUNCTION fault() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
                 IF NEW.request::jsonb ->> 'name' = '3' THEN RETURN NULL; END IF;
@@ -525,6 +533,7 @@ class RelayTest(unittest.TestCase):
             FOR EACH ROW EXECUTE FUNCTION fault()
         """)
         orders.place(range(20))
+        # Orders 0 and 10 are rolled back, and order 3 has no row.
         self.crash_before_deleting(rows=17)
         self.drain()
         self.assertEqual(orders.violations(), {"missing": [3], "extra": [7]})

@@ -30,6 +30,7 @@ import flaky
 SHARED_INPUTS = """.cargo/ .ci/ Cargo.lock Cargo.toml docs/openapi.json proto/ scripts/
     tests/lib.sh tests/runner/ tests/suites.txt tools/testkit/""".split()
 TIERS = ["ci", "qualify", "nightly"]
+# How many "parallel" suites run at once.
 LANES = 2
 NOT_RUN_STATUS = 77
 # A suite that runs for this long is hung.
@@ -53,9 +54,12 @@ stop_signals = []
 class Suite:
     name: str
     tier: str
+    # "parallel" shares the LANES. "serial" waits for them all and takes them all. "alone" and
+    # "build" also wait for "background" suites, which use no lane and run at a low priority.
     schedule: str
     command: str
     description: str
+    # Changes under these prefixes select the suite in the ci tier. If empty, it always runs.
     paths: list = field(default_factory=list)
     result: str = "not selected"
     reason: str = ""
@@ -94,6 +98,7 @@ def read_results():
 
 
 def is_unsafe(notes):
+    """Whether a checker has found a violation of a safety guarantee."""
     return any(note.startswith("BROKEN") for note in notes)
 
 

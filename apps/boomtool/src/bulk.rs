@@ -36,7 +36,8 @@ pub(super) struct ItemResult {
 }
 
 impl ItemResult {
-    /// `model` is the REST response. If it has an `id`, the item's own is printed as `target`.
+    /// `model` is the REST response. If it has an `id` field, [`Self::print`] puts the ID that the
+    /// user gave in `target` instead.
     pub fn success(result: &str, text: impl Into<String>, model: impl Serialize) -> Self {
         let fields = json!(merged(model, json!({ "result": result })));
         Self { succeeded: true, text: text.into(), fields }

@@ -96,6 +96,7 @@ async fn remove(
         proto::ClientDeregistrationRequest { client_id: name.clone(), tasks: tasks.into() };
     let bar = progress("cancelling", None);
     let mut count = 0;
+    // One request cancels only some of the tasks, so repeat it while there are more.
     let removed = loop {
         let removed = match client.call(request.clone()).await {
             Err(error) if error.code() == Some(Code::Conflict) => {

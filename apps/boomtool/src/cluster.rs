@@ -18,6 +18,7 @@ use boomerang_wire::proto::{
     SkipEntry,
 };
 
+// The two results of `verdict_text` that mean that the replicas could be compared.
 const EQUAL: &str = "equal";
 const DIFFERENT: &str = "DIFFERENT";
 
@@ -195,6 +196,7 @@ fn group_row(group: &RaftGroup) -> Vec<String> {
     row![shard_name(group.group), group_state(group), leader, group.term, replicas.join(" ")]
 }
 
+/// The node ID, marked `*` for the leader, `?` for a non-voter, `+` if joining and `-` if leaving.
 fn replica_text(replica: &ClusterReplica, leader_node: u64) -> String {
     let mut text = replica.node_id.to_string();
     text.push_str(if replica.node_id == leader_node { "*" } else { "" });
@@ -315,11 +317,11 @@ async fn upgrade(
 
 async fn repair_clock(client: &Client, dry_run: bool, context: &Context) -> Result<(), ToolError> {
     for group in client.cluster_groups().await?.groups {
-        let ClockRepair { ahead_ms, repaired, possibly_in_flight: maybe_in_flight, .. } =
+        let ClockRepair { ahead_ms, repaired, possibly_in_flight, .. } =
             client.repair_clock(group.group, dry_run).await?;
         let shard = shard_name(group.group);
         let ahead = format!("{}.{:03} s ahead", ahead_ms / 1000, ahead_ms % 1000);
-        let result = match (repaired, maybe_in_flight) {
+        let result = match (repaired, possibly_in_flight) {
             (false, _) => ahead,
             (true, 0) => format!("{ahead}  repaired"),
             (true, tasks) => format!(
@@ -335,7 +337,7 @@ async fn repair_clock(client: &Client, dry_run: bool, context: &Context) -> Resu
                     "group": group.group,
                     "ahead_ms": ahead_ms,
                     "repaired": repaired,
-                    "possibly_in_flight": maybe_in_flight,
+                    "possibly_in_flight": possibly_in_flight,
                 })
             },
         )?;
@@ -366,8 +368,9 @@ async fn skip_entry(
     if dry_run {
         return Ok(());
     }
-    // Otherwise the server refuses, and says what to do.
-    if !yes && (preview.risk.is_empty() || accept_loss) {
+    // Do not prompt if the server will reject the request anyway. Its error says what to do.
+    let is_permitted = preview.risk.is_empty() || accept_loss;
+    if !yes && is_permitted {
         context.confirm("skip-entry", &format!("This drops {count} for good"))?;
     }
     client.skip_entry(SkipEntry { dry_run: false, ..request }).await?;
@@ -454,6 +457,7 @@ async fn compact(client: &Client, node: Option<u64>, context: &Context) -> Resul
     let nodes_count = nodes.len();
     let mut failures = Vec::new();
     for node in nodes {
+        // `true` starts a compaction, and `false` only reads its progress.
         if let Err(error) = client.compact_node(node, true).await {
             if nodes_count == 1 {
                 return Err(error.into());
@@ -664,6 +668,7 @@ mod tests {
             let Payload::ClusterRequest(request) = request else { panic!("{request:?}") };
             match request.action.unwrap() {
                 Action::Nodes(_) => {
+                    // Node 2 has one replica in the first response and none later, so a drain ends.
                     let remaining = 1_u32.saturating_sub(polls.fetch_add(1, Ordering::Relaxed));
                     let down_node = ClusterNode {
                         reachable: false,

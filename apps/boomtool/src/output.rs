@@ -136,6 +136,7 @@ impl Output {
     /// Prints the text blocks that follow a table. Prints nothing in the structured formats.
     pub fn blocks(&self, blocks: impl Iterator<Item = String>) -> Result<(), ToolError> {
         let text: String = blocks.collect();
+        // Each block begins with two line breaks, and the table has already printed one.
         match text.strip_prefix('\n') {
             Some(text) if !self.json => self.raw(&format!("{text}\n")),
             _ => Ok(()),

@@ -1,4 +1,6 @@
-//! `boomtool cluster resume`: resumes paused delivery, or shows what that would affect.
+//! `boomtool cluster resume`: resumes paused delivery, or shows what that would affect. Delivery
+//! is paused after a restore, or if the clock may be wrong. `--overdue` decides what happens to the
+//! tasks that became due meanwhile.
 
 use std::collections::BTreeMap;
 
@@ -60,6 +62,7 @@ pub(super) async fn run(
         let shard = shard_name(*group);
         match client.resume_delivery(*group, overdue).await {
             Ok(result) if result.was_paused => resumed += 1,
+            // Not paused, and not resumed earlier with a different choice.
             Ok(result) if [overdue, Overdue::Unspecified].contains(&result.overdue()) => {}
             Ok(result) => {
                 let earlier = overdue_name(result.overdue());
@@ -116,18 +119,7 @@ async fn count(client: &Client, groups: &[u32]) -> Result<Totals, ToolError> {
                 break;
             }
         }
-        let mut namespaces = BTreeMap::<u32, (u64, u64)>::new();
-        for owner in owners.values() {
-            let (dead_letters, bytes) = namespaces.entry(owner.namespace_number).or_default();
-            *dead_letters += owner.dead_letters;
-            *bytes += owner.bytes;
-        }
-        for owner in owners.into_values() {
-            let (dead_letters, bytes) = namespaces[&owner.namespace_number];
-            if dead_letters > owner.dead_letters_free || bytes > owner.bytes_free {
-                *totals.over_dead_letter_limit.entry(owner.client_id).or_default() += 1;
-            }
-        }
+        totals.add_owners_over_limit(owners.into_values().collect());
     }
     bar.finish_and_clear();
     Ok(totals)
@@ -144,6 +136,22 @@ impl Totals {
         self.workflow_steps += page.workflow_steps;
         self.other_tasks += page.other_tasks;
         self.jobs += page.jobs;
+    }
+
+    /// Counts those of one shard's `owners` whose namespace has no room for its new dead letters.
+    fn add_owners_over_limit(&mut self, owners: Vec<OverdueOwner>) {
+        let mut namespaces = BTreeMap::<u32, (u64, u64)>::new();
+        for owner in &owners {
+            let (dead_letters, bytes) = namespaces.entry(owner.namespace_number).or_default();
+            *dead_letters += owner.dead_letters;
+            *bytes += owner.bytes;
+        }
+        for owner in owners {
+            let (dead_letters, bytes) = namespaces[&owner.namespace_number];
+            if dead_letters > owner.dead_letters_free || bytes > owner.bytes_free {
+                *self.over_dead_letter_limit.entry(owner.client_id).or_default() += 1;
+            }
+        }
     }
 }
 

@@ -127,6 +127,7 @@ fn print_ended(
     history: &[Occurrence],
     output: &Output,
 ) -> Result<(), ToolError> {
+    // The history is ordered newest first.
     let last = history.first();
     let failure = last.and_then(|last| last.failure.as_ref());
     let failure = optional(failure.map(|failure| format!(" ({})", failure_text(failure))));
@@ -224,7 +225,8 @@ pub(super) async fn list<T: Serialize + Send + 'static>(
         let mut view = LiveView::new(output, TASK_TITLES);
         loop {
             let (mut tasks, is_complete) = with_retries(&fetch).await?;
-            // A task that moved to a later page during the listing appears twice.
+            // A task that moved to a later page during the listing appears twice. The first cell of
+            // a row identifies the task.
             let mut ids = BTreeSet::new();
             tasks.retain(|task| ids.insert(row(task).remove(0)));
             let more = if is_complete { "" } else { " and more" };
@@ -395,7 +397,7 @@ mod tests {
                     ..Default::default()
                 }),
                 Payload::ListTasksRequest(request) => {
-                    // Five tasks in total.
+                    // Five tasks, in pages of two.
                     let from: u64 = request.next_token.parse().unwrap_or(0);
                     let until = (from + 2).min(5);
                     Payload::ListTasksResponse(proto::ListTasksResponse {
@@ -405,6 +407,7 @@ mod tests {
                     })
                 }
                 Payload::UpdateTaskRequest(request) => {
+                    // The test selects the response with `--if-version`.
                     let status = match request.expected_version {
                         0 => Status::Ok,
                         1 => Status::Conflict,

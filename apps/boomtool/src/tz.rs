@@ -59,6 +59,7 @@ fn read_zones(dir: &Path) -> Result<(String, Vec<proto::ZoneData>), ToolError> {
     for line in String::from_utf8_lossy(&read("tzdata.zi")?).lines() {
         match line.split_whitespace().collect::<Vec<_>>()[..] {
             ["#", "version", value] => version = value.to_owned(),
+            // `Z` defines a zone, and `L` a link to one.
             // Skip missing files: some systems ship legacy zone names in a separate package.
             ["Z", name, ..] | ["L", _, name] if dir.join(name).exists() => {
                 zones.push(proto::ZoneData { name: name.to_owned(), tzif: read(name)?.into() });

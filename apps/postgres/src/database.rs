@@ -123,23 +123,26 @@ impl Database {
         if names.is_empty() || names.iter().any(String::is_empty) {
             return Err("the host is missing; use postgres://USER@HOST/DATABASE".into());
         }
-        if ![0, 1, names.len()].contains(&ports.len())
-            || ![0, names.len()].contains(&addresses.len())
-        {
+        let ports_match = ports.len() <= 1 || ports.len() == names.len();
+        let addresses_match = addresses.is_empty() || addresses.len() == names.len();
+        if !ports_match || !addresses_match {
             return Err("host, hostaddr and port must list the same number of values".into());
         }
         let mut hosts = Vec::new();
         for (index, name) in names.iter().enumerate() {
             let port = ports.get(index).or(ports.first()).filter(|port| !port.is_empty());
             let port = port.map_or("5432", String::as_str);
-            let mut own = parameters.clone();
-            own.extend([("host".into(), name.clone()), ("port".into(), port.to_owned())]);
-            own.extend(addresses.get(index).map(|address| ("hostaddr".into(), address.clone())));
+            let mut host_parameters = parameters.clone();
+            host_parameters
+                .extend([("host".into(), name.clone()), ("port".into(), port.to_owned())]);
+            host_parameters
+                .extend(addresses.get(index).map(|address| ("hostaddr".into(), address.clone())));
             if name.starts_with('/') {
                 // Like libpq, ignore sslmode for a Unix socket.
-                own.insert("sslmode".into(), "disable".into());
+                host_parameters.insert("sslmode".into(), "disable".into());
             }
-            let config = conninfo::format(&own).parse().map_err(|error| error_chain(&error))?;
+            let config =
+                conninfo::format(&host_parameters).parse().map_err(|error| error_chain(&error))?;
             hosts.push((format!("{name}:{port}"), config));
         }
         Ok(Self { hosts, tls })
@@ -157,6 +160,7 @@ impl Database {
                 Ok(Ok(connection)) => return Ok(connection),
                 Ok(Err(error)) => {
                     let class = error.code().and_then(|code| code.code().get(..2));
+                    // SQLSTATE class 28 is invalid authorization, and 3D an unknown database.
                     is_rejected &= matches!(class, Some("28" | "3D"));
                     errors.push(format!("{address}: {}", describe_postgres(&error)));
                 }

@@ -79,6 +79,7 @@ struct Page {
     lag_ms: u64,
 }
 
+/// A period whose records are missing from the feed.
 #[derive(Deserialize, Serialize)]
 struct Gap {
     id: String,
@@ -109,7 +110,7 @@ async fn find_namespace(service: &Service) -> Result<String> {
     let mut backoff = Backoff::default();
     loop {
         let response = service.api.send(Method::GET, "/v1/session", |request| request).await;
-        let error = match response.and_then(|response| parse_first::<Session>(&response)) {
+        let error = match response.and_then(|response| parse_at_startup::<Session>(&response)) {
             Ok(Session { namespace }) if !namespace.is_empty() => return Ok(namespace),
             Ok(_) => Error::Transient("the node does not know the namespace yet".into()),
             Err(error) => error,
@@ -119,7 +120,7 @@ async fn find_namespace(service: &Service) -> Result<String> {
 }
 
 /// Like [`Response::json`], but at startup a rejection means that a setting is wrong.
-fn parse_first<T: DeserializeOwned>(response: &Response) -> Result<T> {
+fn parse_at_startup<T: DeserializeOwned>(response: &Response) -> Result<T> {
     response.json().map_err(|error| match response.status {
         StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN | StatusCode::NOT_FOUND => Error::Fatal(
             format!("{error}; check --server and --namespace, and use a key with the viewer role"),
@@ -143,10 +144,10 @@ impl Exporter<'_> {
         let statement = store_sql();
         let is_utf8: bool =
             client.query_typed_one("SELECT getdatabaseencoding() = 'UTF8'", &[]).await?.get(0);
-        let mut stored = self.load_cursor(client).await?;
+        let mut stored_cursor = self.load_cursor(client).await?;
         let mut stored_at = None::<Instant>;
-        // Runs ahead of `stored` across empty pages.
-        let mut cursor = stored.clone();
+        // Runs ahead of `stored_cursor` across empty pages.
+        let mut cursor = stored_cursor.clone();
         let mut backoff = Backoff::default();
         loop {
             let read_at_ms = now_ms();
@@ -155,27 +156,27 @@ impl Exporter<'_> {
                 Err(error) => {
                     self.service.retry_after(error, &mut backoff).await?;
                     // The operator may have deleted a cursor that the cluster rejects.
-                    stored = self.load_cursor(client).await?;
-                    cursor.clone_from(&stored);
+                    stored_cursor = self.load_cursor(client).await?;
+                    cursor.clone_from(&stored_cursor);
                     continue;
                 }
             };
             backoff.reset();
             // A disabled feed does not show that the export is complete.
             let complete_ms = page.enabled.then(|| read_at_ms.saturating_sub(page.lag_ms));
-            if !(page.records.is_empty() && page.gaps.is_empty())
-                || stored_at.is_none_or(|at| at.elapsed() >= IDLE_STORE_INTERVAL)
-                || client.is_closed()
-            {
+            let is_empty = page.records.is_empty() && page.gaps.is_empty();
+            let is_idle_store_due = stored_at.is_none_or(|at| at.elapsed() >= IDLE_STORE_INTERVAL);
+            // On a closed connection the store fails, which makes the caller reconnect.
+            if !is_empty || is_idle_store_due || client.is_closed() {
                 page.records.retain_mut(|record| prepare_record(record, is_utf8));
-                if !self.store(client, &statement, &stored, &page, complete_ms).await? {
+                if !self.store(client, &statement, &stored_cursor, &page, complete_ms).await? {
                     // Another exporter was faster. Leave it the work for a moment.
                     tokio::time::sleep(POLL_INTERVAL).await;
-                    stored = self.load_cursor(client).await?;
-                    cursor.clone_from(&stored);
+                    stored_cursor = self.load_cursor(client).await?;
+                    cursor.clone_from(&stored_cursor);
                     continue;
                 }
-                stored.clone_from(&page.cursor);
+                stored_cursor.clone_from(&page.cursor);
                 stored_at = Some(Instant::now());
                 self.report(&page);
             }
@@ -214,7 +215,7 @@ impl Exporter<'_> {
                 )));
             }
             _ if self.has_read => response.json()?,
-            _ => parse_first(&response)?,
+            _ => parse_at_startup(&response)?,
         };
         if self.is_enabled && !page.enabled {
             tracing::warn!(

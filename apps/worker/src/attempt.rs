@@ -35,6 +35,8 @@ const LAST_PROGRESS_TIMEOUT: Duration = Duration::from_secs(2);
 /// Delay before a declined job is available again. Without it, this worker would claim the job
 /// again immediately.
 const DECLINED_DELAY: Duration = Duration::from_secs(5);
+/// Keeps heartbeats from becoming ever more frequent as a lease runs out.
+const HEARTBEATS_PER_LEASE_MAX: u32 = 20;
 /// How long to keep trying to report an outcome after shutdown or lease expiry.
 const FINAL_REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -132,7 +134,7 @@ impl Attempt<'_> {
             outcome = self.work(runner, chunks) => outcome,
         };
         on_work_done();
-        let Some(report) = self.report(outcome) else {
+        let Some(report) = self.build_report(outcome) else {
             return tracing::error!("job may still be running; letting its lease expire");
         };
         info!(
@@ -234,7 +236,7 @@ impl Attempt<'_> {
         // `heartbeat` sets `end` to zero when the lease is lost.
         while !self.lease().end.is_zero() {
             let interval = (self.job.lease_remaining() / 3)
-                .max(length / 20)
+                .max(length / HEARTBEATS_PER_LEASE_MAX)
                 .min(self.shared.settings.heartbeat_interval);
             let _ = timeout(interval, self.progress_due()).await;
             let mut backoff = Backoff::up_to(Duration::from_secs(2).min(length / 10));
@@ -250,6 +252,7 @@ impl Attempt<'_> {
         let (job_id, token) = self.id_and_token();
         let progress = self.job.0.progress.borrow().clone();
         let request = proto::HeartbeatJobRequest { job_id, token, progress: progress.clone() };
+        // Until the response arrives, it is unknown which progress the cluster has stored.
         *self.saved_progress.lock() = None;
         let sent = now();
         match self.shared.control.call(request).await {
@@ -274,7 +277,8 @@ impl Attempt<'_> {
         true
     }
 
-    fn report(&self, outcome: Outcome) -> Option<proto::FinishJobRequest> {
+    /// Returns `None` if the work may still be running, in which case nothing must be reported.
+    fn build_report(&self, outcome: Outcome) -> Option<proto::FinishJobRequest> {
         let (job_id, token) = self.id_and_token();
         let log_tail = self.job.0.log.tail();
         let base = |kind: ReportKind| proto::FinishJobRequest {

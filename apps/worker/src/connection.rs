@@ -1,4 +1,5 @@
-//! A client wrapper that connects lazily and reconnects after a timeout.
+//! A client wrapper that connects lazily and reconnects after a timeout or an `unauthorized`
+//! error. Also the worker's retry helpers.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};

@@ -56,6 +56,7 @@ pub(crate) struct Lease {
     pub length: Duration,
     /// The lease is guaranteed to be valid until this time.
     pub end: Duration,
+    /// The time between stopping and killing a job, if the lease lasts long enough.
     grace: Duration,
     /// The time and reason of the earliest requested stop. The time may be in the future, because
     /// the job's timeout is set when the job starts.

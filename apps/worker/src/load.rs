@@ -46,8 +46,9 @@ impl LoadMeter {
         let used_kib = total_kib.saturating_sub(*numbers(&meminfo, "MemAvailable:")?.first()?);
         // User, nice, system, idle, iowait, irq, softirq and steal.
         let ticks: [u64; 8] = *numbers(&stat, "cpu ")?.first_chunk()?;
+        let [_, _, _, idle, iowait, ..] = ticks;
         let total_ticks: u64 = ticks.iter().sum();
-        let idle_ticks = ticks[3] + ticks[4];
+        let idle_ticks = idle + iowait;
         let elapsed = total_ticks.saturating_sub(self.total_ticks);
         let busy = elapsed.saturating_sub(idle_ticks.saturating_sub(self.idle_ticks));
         self.total_ticks = total_ticks;

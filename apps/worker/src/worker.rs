@@ -40,17 +40,20 @@ const BACKOFF_MAX: Duration = Duration::from_secs(5);
 type ActiveJobs = watch::Sender<BTreeMap<(String, String), Option<proto::Resources>>>;
 
 /// Removes a job from [`ActiveJobs`] when dropped.
-struct ActiveJobGuard(ActiveJobs, (String, String));
+struct ActiveJobGuard {
+    jobs: ActiveJobs,
+    key: (String, String),
+}
 
 impl ActiveJobGuard {
     fn set(&self, resources: Option<proto::Resources>) {
-        self.0.send_modify(|active| drop(active.insert(self.1.clone(), resources)));
+        self.jobs.send_modify(|active| drop(active.insert(self.key.clone(), resources)));
     }
 }
 
 impl Drop for ActiveJobGuard {
     fn drop(&mut self) {
-        self.0.send_modify(|active| drop(active.remove(&self.1)));
+        self.jobs.send_modify(|active| drop(active.remove(&self.key)));
     }
 }
 
@@ -107,6 +110,7 @@ impl Worker {
     pub async fn run(&self, runner: impl Runner) -> Result<(), ClientError> {
         let mut handlers = runner.handlers();
         if handlers.iter().map(|name| name.len() + 8).sum::<usize>() > HANDLERS_BYTES_MAX {
+            // Registering no list is better than being rejected.
             handlers.clear();
         }
         let registration = self.register(&handlers);
@@ -164,6 +168,7 @@ impl Worker {
             sleep(self.shared.settings.heartbeat_interval).await;
             let terminate = match self.shared.control.retry_request(self.heartbeat_request()).await
             {
+                // The cluster has forgotten this worker.
                 Err(error) if error.code() == Some(Code::NotFound) => {
                     self.register(handlers).await.map(|()| false)
                 }
@@ -187,6 +192,7 @@ impl Worker {
         proto::HeartbeatWorkerRequest { worker_id, load: Some(load), ..Default::default() }
     }
 
+    /// The resources that the running jobs have declared, as opposed to their measured use.
     fn declared_load(&self) -> proto::WorkerLoad {
         let active = self.active.borrow();
         proto::WorkerLoad {
@@ -238,8 +244,8 @@ impl Worker {
             let Some((polled_at, claims)) = self.claim(slots).await else { break };
             for claim in claims {
                 let Some(job) = &claim.job else { continue };
-                let guard =
-                    ActiveJobGuard(self.active.clone(), (job.job_id.clone(), claim.token.clone()));
+                let key = (job.job_id.clone(), claim.token.clone());
+                let guard = ActiveJobGuard { jobs: self.active.clone(), key };
                 guard.set(Some(job.resources.clone().unwrap_or_default()));
                 // A job with a concurrency key keeps its slot until its outcome is reported,
                 // because only the report frees the key. A poll sent before then would skip the
@@ -277,6 +283,7 @@ impl Worker {
         let mut backoff = Backoff::up_to(BACKOFF_MAX);
         while !self.stopping.is_cancelled() {
             let mut load = self.declared_load();
+            // Offer no free resources, so that only jobs that declare none are claimed.
             if self.shared.is_overloaded() {
                 load.cpu_millis = settings.capacity.cpu_millis;
                 load.memory_bytes = settings.capacity.memory_bytes;

@@ -191,9 +191,10 @@ impl BackupWriter<'_> {
         let mut request =
             ReadBackup { handle: self.handle, group: group.0.into(), ..Default::default() };
         let mut checker = RowChecker::default();
+        // The chunk that is being filled, and its number of rows.
         let mut raw = Vec::new();
         let mut rows = 0;
-        let mut index = 0;
+        let mut chunk_index = 0;
         loop {
             let page = read_page(self.source, &request).await?;
             if page.rows.len() > CHUNK_BYTES_MAX {
@@ -202,8 +203,8 @@ impl BackupWriter<'_> {
             if !raw.is_empty() && raw.len() + page.rows.len() > CHUNK_BYTES {
                 let raw = std::mem::take(&mut raw);
                 let rows = std::mem::take(&mut rows);
-                self.start_upload(position, chunk_name(group, index), raw, rows).await?;
-                index += 1;
+                self.start_upload(position, chunk_name(group, chunk_index), raw, rows).await?;
+                chunk_index += 1;
             }
             rows += checker.check(&page.rows).map_err(invalid_response)?;
             raw.extend_from_slice(&page.rows);
@@ -215,7 +216,7 @@ impl BackupWriter<'_> {
         if raw.is_empty() {
             return Ok(());
         }
-        self.start_upload(position, chunk_name(group, index), raw, rows).await
+        self.start_upload(position, chunk_name(group, chunk_index), raw, rows).await
     }
 
     async fn start_upload(

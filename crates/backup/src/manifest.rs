@@ -154,10 +154,10 @@ impl Manifest {
         }
         let groups: Vec<u16> = self.shards.iter().map(|shard| shard.group.0).collect();
         let is_ascending = groups.windows(2).all(|pair| pair[0] < pair[1]);
-        if !is_ascending
-            || groups.get(usize::from(self.initial_shards)) != Some(&self.initial_shards)
-            || groups.last() > Some(&SHARDS_MAX)
-        {
+        // In an ascending list, group N is at index N only if groups 0 to N are all present.
+        let has_initial_shards =
+            groups.get(usize::from(self.initial_shards)) == Some(&self.initial_shards);
+        if !is_ascending || !has_initial_shards || groups.last() > Some(&SHARDS_MAX) {
             return Err("a shard is missing, repeated or out of range");
         }
         let is_too_large = |chunk: &Chunk| {
@@ -175,7 +175,7 @@ pub(crate) fn sha256(bytes: &[u8]) -> String {
     HEXLOWER.encode(&Sha256::digest(bytes))
 }
 
-/// The name of a backup's directory.
+/// The name of a backup's directory, such as `20300131T080000.005Z-000000ab`.
 pub(crate) fn backup_id(taken_ms: InstantMs, suffix: u32) -> String {
     format!("{}-{suffix:08x}", format_instant(taken_ms).replace(['-', ':'], ""))
 }

@@ -189,6 +189,7 @@ impl Repository {
         entries.retain(|entry| {
             entry.id.as_str() < newest.location.name() || is_future_dated(entry.taken_ms, now_ms)
         });
+        // Counts this cluster's complete backups from newest to oldest, starting with `newest`.
         let mut seen = 1;
         let mut deleted = Vec::new();
         while let Some(entry) = entries.pop() {

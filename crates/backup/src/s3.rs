@@ -1,4 +1,4 @@
-//! A prefix in an S3 bucket, configured by `AWS_*` variables.
+//! Stores backup files under a prefix in an S3 bucket, configured by `AWS_*` variables.
 
 use std::time::Duration;
 

@@ -1,3 +1,5 @@
+//! Creates, verifies and prunes backups of a fake node in a temporary directory.
+
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
@@ -18,12 +20,15 @@ use crate::{Backup, BackupError, Kind, Manifest, Repository, Rows, Source, Sourc
 
 const NOW_MS: u64 = 1_896_076_800_000;
 const HOUR_MS: u64 = 3_600_000;
-/// The rows of each group: one chunk, several chunks, and none.
+/// The number of rows in each Raft group: enough for one chunk, for several chunks, and none.
 const ROWS: [u32; 3] = [5, 500, 0];
 const PAGE_ROWS: u32 = 20;
+/// By this read, several chunks are already stored.
+const TROUBLE_READ: u32 = 20;
 /// The second chunk of group 1.
 const CHUNK: &str = "0001-000001.lz4";
 
+/// Encodes one row per number: the number as its key and 40 bytes as its value, each with a length.
 fn frame(numbers: impl IntoIterator<Item = u32>) -> Vec<u8> {
     let mut bytes = Vec::new();
     for number in numbers {
@@ -35,7 +40,7 @@ fn frame(numbers: impl IntoIterator<Item = u32>) -> Vec<u8> {
     bytes
 }
 
-/// What a [`FakeNode`] does at its twentieth read, when several chunks are already stored.
+/// What a [`FakeNode`] does at read number [`TROUBLE_READ`].
 #[derive(Clone, Copy, PartialEq)]
 enum Trouble {
     Never,
@@ -80,10 +85,10 @@ impl Source for FakeNode {
             Step::Read(read) => {
                 let mut reads = self.reads.lock();
                 *reads += 1;
-                if *reads == 20 && self.trouble == Trouble::Hang {
+                if *reads == TROUBLE_READ && self.trouble == Trouble::Hang {
                     return pending().boxed();
                 }
-                if *reads == 20 && self.trouble != Trouble::Never {
+                if *reads == TROUBLE_READ && self.trouble != Trouble::Never {
                     let is_transient = self.trouble == Trouble::Transient;
                     let failure = SourceError { error: "unreachable".into(), is_transient };
                     return futures::future::err(failure).boxed();
@@ -326,6 +331,7 @@ async fn retention_deletes_only_old_backups_of_the_same_cluster() {
     for hours in [80, 70, 60, 50, 2, 1] {
         dirs.push(fixture.path(&fixture.backup(hours_ago(hours)).await));
     }
+    // Without a manifest, a backup is incomplete: `stale` was abandoned, and `running` is recent.
     let [unreadable, annotated, expired, stale, previous, running] =
         <[PathBuf; 6]>::try_from(dirs).unwrap();
     fs::write(unreadable.join(MANIFEST_FILE), "{").unwrap();

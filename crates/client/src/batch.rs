@@ -95,6 +95,7 @@ impl Client {
         let count = tasks.len();
         let mut parts = JoinSet::new();
         for BatchPart { indexes, tasks, sequence } in self.router.split(tasks).await? {
+            // Each task is encoded with a one-byte tag and a length prefix.
             let bytes: usize = tasks
                 .iter()
                 .map(prost::Message::encoded_len)
@@ -177,10 +178,9 @@ impl Client {
         });
         let responses: Vec<_> = responses.collect();
         let results = responses.into_iter().map(async |(response, task_id)| {
+            let is_redirected = response.status == Status::NotLeader as i32;
             match &response.detail {
-                Some(detail) if response.status == Status::NotLeader as i32 => {
-                    self.router.record_leader(detail)
-                }
+                Some(detail) if is_redirected => self.router.record_leader(detail),
                 _ => return checked(response).map(TaskCancelled::from),
             };
             self.cancel_task(&task_id.to_string()).await

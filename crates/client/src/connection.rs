@@ -12,6 +12,10 @@
 //! Request IDs increase and all requests share one timeout, so `State::pending`, which is keyed by
 //! request ID, is also ordered by deadline. The only exceptions are the few long polls, whose wait
 //! time extends the timeout. One timer therefore serves all requests.
+//!
+//! The connection also tracks liveness for [`super::liveness`]. A node is *silent* if it owes a
+//! response and has sent nothing for the probe delay. It is then probed, and is *unresponsive* if
+//! it stays silent for another probe delay.
 
 use std::collections::BTreeMap;
 use std::mem;
@@ -103,6 +107,7 @@ impl State {
 
 struct Waiter {
     response: oneshot::Sender<TimedResponse>,
+    /// The time of sending plus the request timeout. The request expires `wait` later.
     deadline: Instant,
     /// The request's long-poll time, which extends its deadline.
     wait: Duration,
@@ -391,6 +396,7 @@ impl Connection {
         responses: &mut Vec<(u64, TimedResponse)>,
     ) -> Result<(), ClientError> {
         // As a length prefix, these bytes exceed the limit, so they cannot start a valid frame.
+        // Session number 0 means that the handshake has not completed.
         if input.starts_with(b"HTTP") && self.session_number() == 0 {
             let reason = "this is an HTTP port, but the client uses the node's TCP port";
             let source = std::io::Error::new(std::io::ErrorKind::Unsupported, reason);
@@ -472,6 +478,7 @@ impl Connection {
         result
     }
 
+    /// The timer: fails each request whose timeout has passed.
     async fn expire(self: Arc<Self>) {
         loop {
             let (expired, next) = {

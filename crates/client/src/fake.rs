@@ -1,7 +1,8 @@
 //! Fake nodes on real loopback sockets, for the tests of this crate and its dependents.
 //!
-//! The test controls the content and timing of responses. Nothing here sleeps: a test awaits the
-//! request that it expects.
+//! With a [`FakeNode`], the test controls the content and timing of responses. A [`FakeCluster`]
+//! responds by itself. The free functions build sample messages. Nothing here sleeps: a test awaits
+//! the request that it expects.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -305,7 +306,8 @@ impl ClusterMember {
         }
     }
 
-    /// Returns the response, or `None` if the node should drop the connection.
+    /// Returns the response, or `None` if the node should drop the connection. If `forwards` is
+    /// set, a follower executes the request, as if it had forwarded it to the leader.
     fn respond(&self, request: Payload, forwards: bool) -> Option<Payload> {
         let mut state = self.shared.lock();
         if state.starting == Some(self.index) {
@@ -418,7 +420,7 @@ impl ClusterMember {
             Payload::ListQueuesRequest(_) => {
                 proto::ListQueuesResponse { status, detail, ..Default::default() }.into()
             }
-            // A node that can only send stores the settings, but never sees them take effect.
+            // A cut-off node may still get the write out, but never learns its outcome.
             Payload::PutQueueRequest(_) if is_cut_off => {
                 let detail = Some(proto::Detail { maybe_done: true, ..Default::default() });
                 proto::PutQueueResponse {

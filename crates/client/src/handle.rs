@@ -83,6 +83,7 @@ impl Client {
         self.submit_to_seed(payload, permit).await
     }
 
+    /// Sends the request on the *seed* link, which connects to one of [`Options::addresses`].
     async fn submit_to_seed(
         &self,
         payload: Box<Payload>,
@@ -176,6 +177,7 @@ impl<R: Request> Future for Pending<R> {
 struct InFlight(State);
 
 enum State {
+    /// Sent on the seed link, and waiting for the first response.
     Sent {
         router: Arc<Router>,
         connection: Arc<Connection>,
@@ -524,6 +526,7 @@ mod tests {
                 let client = client.clone();
                 async move { client.call(due_in_one_second()).await }
             });
+            // Each violation closes the connection, so all cases but the first need a new one.
             if !matches!(peer.next().await, Some(request) if request.request_id == 2) {
                 peer = fake.accept().await;
                 peer.accept_handshake("session-n", 0).await;

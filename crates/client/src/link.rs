@@ -227,7 +227,7 @@ impl Link {
         addresses.rotate_left(first);
         // Advance now: the caller may time out and drop this future.
         redial.next = first + 1;
-        // The previous address is second. Its node has probably failed, but it may be a load
+        // Try the previous address second. Its node has probably failed, but it may be a load
         // balancer, and the only address that the client can reach.
         if let Some(index) = addresses.iter().position(|at| Some(at) == redial.previous.as_ref()) {
             let previous = addresses.remove(index);
@@ -257,6 +257,7 @@ impl Link {
             Err(error) => {
                 redial.last_error = Some(error.clone());
                 redial.not_before = Instant::now() + redial.backoff.next(rand::random());
+                // An address that has never worked counts as unreachable at once.
                 if !self.cluster_info.reached.lock().contains(&addresses[0]) {
                     *self.unreachable_at.lock() = Some(Instant::now());
                 }
@@ -278,11 +279,13 @@ impl Link {
         };
         let mut untried = addresses.iter();
         let mut not_failed = addresses.to_vec();
-        let mut again: Option<&String> = None;
+        let mut repeat_dial: Option<&String> = None;
         let mut dials = FuturesUnordered::new();
         loop {
-            for at in untried.next().into_iter().chain(again.take()) {
-                dials.push(async move { (at, dial_address(at, options, self.forwards).await) });
+            for address in untried.next().into_iter().chain(repeat_dial.take()) {
+                dials.push(async move {
+                    (address, dial_address(address, options, self.forwards).await)
+                });
             }
             let dialed = tokio::time::timeout(delay, dials.next()).await;
             if let Ok(Some((address, result))) = dialed {
@@ -292,7 +295,7 @@ impl Link {
                     result => return result,
                 }
             } else if is_hedged && dials.len() < addresses.len() + EXTRA_DIALS_MAX {
-                again = options.addresses.first().filter(|first| not_failed.contains(first));
+                repeat_dial = options.addresses.first().filter(|first| not_failed.contains(first));
             }
         }
     }

@@ -3,11 +3,13 @@
 //! Such a node neither closes connections nor redirects. If a node owes a response and sends
 //! nothing for half of [`Options::hedge_delay`], the client probes it with a session refresh. If
 //! the other half passes in silence too, the node is unresponsive until it sends anything: new
-//! requests avoid the connection, and the router hedges the requests that are safe to repeat.
+//! requests avoid the connection, and the router *hedges* the requests that are safe to repeat: it
+//! sends a copy to another node.
 //!
 //! The node may only be busy: the probe shares the connection, which a node stops reading under
-//! backpressure. Hedges therefore have a budget. Closing leaves outcomes unknown, so it takes a
-//! whole request timeout of silence, unless the router sees that the node has been replaced.
+//! backpressure. Hedges therefore have a budget. Closing the connection leaves the outcomes of its
+//! requests unknown, so the client closes it only after a whole request timeout of silence, or when
+//! the router sees that the node has been replaced.
 
 use std::pin::pin;
 use std::sync::Arc;

@@ -142,10 +142,10 @@ impl Options {
                     ),
                 ));
             }
-            let port = address
-                .rsplit_once(':')
-                .map(|(host, port)| (!host.is_empty(), port.parse::<u16>()));
-            if !matches!(port, Some((true, Ok(port))) if port > 0) {
+            let is_host_port = address.rsplit_once(':').is_some_and(|(host, port)| {
+                !host.is_empty() && port.parse::<u16>().is_ok_and(|port| port > 0)
+            });
+            if !is_host_port {
                 return Err(Invalid::new("addresses", format!("'{address}' is not host:port")));
             }
         }

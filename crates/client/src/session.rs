@@ -80,10 +80,9 @@ pub(super) async fn open(connection: &Connection, options: &Options) -> Result<(
         session.number += 1;
         session.expires_at_ms = response.expires_at_ms;
         session.nodes = response.nodes;
-        let numbers =
-            (ClientNumber(response.client_number), NamespaceId(response.namespace_number));
-        session.owner = (response.client_number > 0)
-            .then_some(Owner { client: numbers.0, namespace: numbers.1 });
+        let client = ClientNumber(response.client_number);
+        let namespace = NamespaceId(response.namespace_number);
+        session.owner = (response.client_number > 0).then_some(Owner { client, namespace });
     });
     Ok(())
 }

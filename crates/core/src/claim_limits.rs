@@ -3,6 +3,10 @@
 //! The state machine enforces the decision, so it holds across a failover. The leader uses the same
 //! rule to choose jobs, and to explain why a job waits.
 //!
+//! A queue is split into *partitions*, which each enforce their own limits. A *round* is one batch
+//! of claims that the leader chooses and commits. A *turn* is the time at which a claim would be
+//! made if claims were exactly evenly spaced.
+//!
 //! A rate limit has two parts. The *pace* spaces claims evenly, except for a burst that covers the
 //! time between two rounds of claims. A record of the last period's claims keeps those bursts from
 //! exceeding the limit.
@@ -25,8 +29,8 @@ const ENTRIES_PER_PERIOD: u64 = 50;
 const FUTURE_CLAIM_MS: u64 = 60_000;
 /// A partition may use its turn for this fraction of the period, and for at least [`BURST_US`].
 const TURN_PERIOD_DIVISOR: u64 = 20;
-/// How long it may use its turn, up to twice that fraction, if the limit does not divide well among
-/// the partitions. Only punctual claims can use the remainder.
+/// A turn is extended to this, but to at most twice that fraction, if dividing the limit among the
+/// partitions leaves a large remainder. A claim can use that remainder only during its turn.
 const LONG_TURN_US: u64 = 100_000;
 
 /// The limits of a partition or of a concurrency key. A limit of 0 means unlimited.
@@ -100,6 +104,7 @@ impl Block {
 }
 
 impl RateUsage {
+    /// `None` if there was no claim, or if it was made before a clock repair.
     fn last_turn_us(&self, now_ms: InstantMs) -> Option<u64> {
         Some(self.last_turn_us).filter(|us| (1..(now_ms + FUTURE_CLAIM_MS) * 1_000).contains(us))
     }
@@ -135,6 +140,7 @@ impl RateUsage {
 struct Turn {
     /// Its time if claims were exactly evenly spaced.
     even_us: u64,
+    /// The earliest time at which it is allowed.
     earliest_us: u64,
 }
 
@@ -144,7 +150,7 @@ impl ClaimLimits {
         if self.paused {
             return Some(Block::Paused);
         }
-        if (1..=usage.running).contains(&self.concurrency.into()) {
+        if self.concurrency > 0 && usage.running >= u64::from(self.concurrency) {
             return Some(Block::Concurrency(self.concurrency));
         }
         let until_ms = self.next_turn(&usage.rate, now_ms)?.earliest_us.div_ceil(1_000);
@@ -189,8 +195,9 @@ impl ClaimLimits {
         let spacing_us = (period_us + burst_us.max(rounding_us)).div_ceil(limit);
         let even_us = usage.last_turn_us(now_ms).map_or(0, |last_us| last_us + spacing_us);
         let paced_us = even_us.saturating_sub(burst_us.max(self.rounds_us()));
-        let free_us = usage.nth_latest_us(limit, now_ms).map_or(0, |at_us| at_us + period_us);
-        Turn { even_us: even_us.max(now_ms * 1_000), earliest_us: paced_us.max(free_us) }
+        let within_limit_us =
+            usage.nth_latest_us(limit, now_ms).map_or(0, |at_us| at_us + period_us);
+        Turn { even_us: even_us.max(now_ms * 1_000), earliest_us: paced_us.max(within_limit_us) }
     }
 
     /// Each interval of one period is assigned `rate_limit` consecutive turns, beginning with the
@@ -201,30 +208,34 @@ impl ClaimLimits {
         let partitions = u64::from(share.partitions);
         let period_us = self.rate_period_ms * 1_000;
         let now_us = now_ms * 1_000;
-        let mut length_us = (period_us / TURN_PERIOD_DIVISOR).max(BURST_US);
-        if limit % partitions * TURN_PERIOD_DIVISOR > limit {
-            length_us = length_us.max(LONG_TURN_US.min(2 * period_us / TURN_PERIOD_DIVISOR));
+        let mut turn_length_us = (period_us / TURN_PERIOD_DIVISOR).max(BURST_US);
+        let has_large_remainder = limit % partitions * TURN_PERIOD_DIVISOR > limit;
+        if has_large_remainder {
+            turn_length_us =
+                turn_length_us.max(LONG_TURN_US.min(2 * period_us / TURN_PERIOD_DIVISOR));
         }
-        let spacing_us = (period_us + length_us).div_ceil(limit);
+        let spacing_us = (period_us + turn_length_us).div_ceil(limit);
         let rotation_us = spacing_us * partitions;
         let phase_us = spacing_us * u64::from(share.number);
+        // The start of this partition's first turn after `after_us`.
         let turn_after = |after_us: u64| {
             phase_us + (after_us + 1).saturating_sub(phase_us).div_ceil(rotation_us) * rotation_us
         };
         let last_us = usage.last_turn_us(now_ms).unwrap_or(0);
-        let even_us = turn_after(now_us.saturating_sub(length_us).max(last_us));
+        let even_us = turn_after(now_us.saturating_sub(turn_length_us).max(last_us));
         let quota = limit / partitions;
-        let free_us = usage.nth_latest_us(quota + 1, now_ms).map_or(0, |at_us| at_us + period_us);
+        let within_limit_us =
+            usage.nth_latest_us(quota + 1, now_ms).map_or(0, |at_us| at_us + period_us);
         if quota == 0 {
-            return Turn { even_us, earliest_us: even_us.max(free_us) };
+            return Turn { even_us, earliest_us: even_us.max(within_limit_us) };
         }
         // From this time on, the intervals that contain the last `quota` claims have an extra turn.
         let extra_us =
-            |at_us: u64| turn_after(at_us.saturating_sub(length_us)) + quota * rotation_us;
+            |at_us: u64| turn_after(at_us.saturating_sub(turn_length_us)) + quota * rotation_us;
         let over_quota = usage.nth_latest_us(quota, now_ms);
         let over_quota_us = over_quota.map_or(0, |at_us| extra_us(at_us).min(at_us + period_us));
         let paced_us = even_us.saturating_sub(self.rounds_us());
-        Turn { even_us, earliest_us: paced_us.max(over_quota_us).max(free_us) }
+        Turn { even_us, earliest_us: paced_us.max(over_quota_us).max(within_limit_us) }
     }
 }
 
@@ -257,7 +268,7 @@ mod tests {
         count
     }
 
-    /// The sorted times of the claims in a queue whose matchers claim all that they may.
+    /// The sorted times of the claims in a queue whose partitions claim all that they may.
     fn claims(
         limits: ClaimLimits,
         partitions: u8,

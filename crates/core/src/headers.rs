@@ -136,6 +136,7 @@ impl Headers {
         let mut next =
             |length: usize| parts.next().filter(|part| part.len() == length && is_hex(part));
         let is_nonzero = |id: &str| id.bytes().any(|byte| byte != b'0');
+        // Version, trace ID, span ID and flags. The length rules out a further part.
         text.len() == 55
             && next(2) == Some("00")
             && next(32).is_some_and(is_nonzero)

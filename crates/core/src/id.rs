@@ -1,4 +1,5 @@
 //! Identifiers. A task ID encodes the task's slot, so the ID alone is enough to route a request.
+//! Keys and schedule names are routed by their [`IdempotencyHash`], which also encodes a slot.
 
 use std::fmt;
 use std::str::FromStr;
@@ -26,6 +27,7 @@ impl ItemId {
     /// `random` supplies the 62 bits of `rand_b`. Its two highest bits are ignored.
     pub fn new(created_at: InstantMs, slot: Slot, random: u64) -> Self {
         assert!(slot.0 < SLOTS, "slot {} out of range", slot.0);
+        // 48 bits of time, version 7 and the slot, then the variant `10` and the random bits.
         let mut bytes = [0u8; 16];
         bytes[..6].copy_from_slice(&created_at.to_be_bytes()[2..]);
         bytes[6..8].copy_from_slice(&(0x7000 | slot.0).to_be_bytes());

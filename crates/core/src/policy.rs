@@ -28,6 +28,9 @@ use super::{
 const ENDPOINT_BYTES_MAX: usize = 2048;
 const ENVELOPE_SUFFIX: &str = "#envelope";
 const ATTEMPTS_MAX: u32 = 1_000;
+/// The `random` arguments of [`Retry::next_due`] that give the shortest and the longest delay.
+const NO_JITTER: u64 = 0;
+const FULL_JITTER: u64 = u64::MAX;
 /// The number of attempts that [`Retry::limited_to_interval`] always keeps, so that even a
 /// frequently recurring callback survives a short restart of its receiver.
 const RECURRING_ATTEMPTS_MIN: u32 = 5;
@@ -417,6 +420,7 @@ impl Callback {
 
 /// Checks the host and optional port of a URL.
 fn check_url_host(host: &str) -> Result<(), Invalid> {
+    // A colon inside an IPv6 address, as in `[::1]`, does not start a port.
     let port = host.rsplit_once(':').filter(|(_, port)| !port.ends_with(']'));
     match port {
         Some(_) => check_host_port(host),
@@ -429,8 +433,8 @@ fn check_host_port(text: &str) -> Result<(), Invalid> {
     let port = text.rsplit_once(':').and_then(|(host, port)| {
         let bracketed = host.starts_with('[') && host.ends_with(']');
         let has_url_parts = host.contains(['@', '/', '\\', '?', '#']);
-        (!host.is_empty() && !has_url_parts && (bracketed || !host.contains(':')))
-            .then(|| u16::from_str(port).ok())?
+        let is_host = !host.is_empty() && !has_url_parts && (bracketed || !host.contains(':'));
+        is_host.then(|| u16::from_str(port).ok())?
     });
     match port {
         Some(port) if port > 0 => Ok(()),
@@ -514,16 +518,14 @@ impl Retry {
     /// least `window_ms` after the first.
     pub fn spanning(self, window_ms: u64) -> Self {
         let with_most_attempts = Self { attempts_max: ATTEMPTS_MAX, ..self };
-        Self {
-            attempts_max: (with_most_attempts.attempts_before(window_ms, 0) + 1).min(ATTEMPTS_MAX),
-            ..self
-        }
+        let attempts_in_window = with_most_attempts.attempts_before(window_ms, NO_JITTER);
+        Self { attempts_max: (attempts_in_window + 1).min(ATTEMPTS_MAX), ..self }
     }
 
     /// Lowers `attempts_max` for a task that recurs every `interval_ms`, so that retries end before
     /// the next occurrence even with maximum jitter. It is never lowered below five.
     pub fn limited_to_interval(self, interval_ms: u64) -> Self {
-        let attempts = self.attempts_before(interval_ms, u64::MAX).max(RECURRING_ATTEMPTS_MIN);
+        let attempts = self.attempts_before(interval_ms, FULL_JITTER).max(RECURRING_ATTEMPTS_MIN);
         Self { attempts_max: attempts.min(self.attempts_max), ..self }
     }
 
@@ -774,12 +776,16 @@ impl Policy {
         let digest = hash.finalize();
         let mut id = [0u8; PolicyId::LEN];
         id.copy_from_slice(&digest[..PolicyId::LEN]);
-        let subqueue = self.callback.destination().map_or(0, |name| {
+        id[PolicyId::LEN - 2..].copy_from_slice(&self.subqueue().to_be_bytes());
+        PolicyId(id)
+    }
+
+    /// Computes [`PolicyId::subqueue`].
+    fn subqueue(&self) -> u16 {
+        self.callback.destination().map_or(0, |name| {
             let digest = Sha256::digest(name.as_str());
             u16::from_be_bytes([digest[0], digest[1]]).clamp(1, u16::MAX - 1)
-        });
-        id[PolicyId::LEN - 2..].copy_from_slice(&subqueue.to_be_bytes());
-        PolicyId(id)
+        })
     }
 }
 

@@ -91,6 +91,7 @@ impl Slot {
     /// Over time, all slots are used equally often, so any slot map gets an even load. The result
     /// must never change, because the PostgreSQL relay derives idempotency keys from it.
     pub fn for_time(at_ms: InstantMs) -> Self {
+        // Fibonacci hashing: multiply by 2^64 divided by the golden ratio, and keep the top bits.
         let hash = (at_ms / Self::WINDOW_MS).wrapping_mul(0x9e37_79b9_7f4a_7c15);
         Self(u16::try_from(hash >> (u64::BITS - SLOTS.ilog2())).expect("the value has 12 bits"))
     }
@@ -224,7 +225,7 @@ impl Slots {
             .iter()
             .copied()
             .enumerate()
-            .max_by_key(|(index, count)| (*count, usize::MAX - index))?;
+            .max_by_key(|(index, count)| (*count, std::cmp::Reverse(*index)))?;
         let (to, min_count) = counts.iter().copied().enumerate().min_by_key(|(_, count)| *count)?;
         if max_count <= min_count + 1 {
             return None;
@@ -234,7 +235,8 @@ impl Slots {
         // can be one of them, it keeps the extra slot now, so that no slot has to move back later.
         let shards_above_share = counts.iter().filter(|count| **count > share).count();
         let source_keeps = share + u16::from(shards_above_share <= usize::from(SLOTS % shards));
-        let count = (max_count - source_keeps).min(share.saturating_sub(min_count).max(1));
+        let target_needs = share.saturating_sub(min_count).max(1);
+        let count = (max_count - source_keeps).min(target_needs);
         let from = shard(from);
         let to = shard(to);
         let slots = self.owned_by(from).iter().skip((max_count - count).into()).collect();

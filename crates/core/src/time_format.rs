@@ -47,7 +47,7 @@ pub fn parse_duration(text: &str) -> Result<Duration, String> {
         return Err(format!("'{text}': {rest} has no unit; write {rest}s, {rest}ms or similar"));
     }
     let mut total_ms = 0u64;
-    let mut units_left = &UNITS[..];
+    let mut first_allowed_unit = 0;
     while !rest.is_empty() {
         let digits_end = rest.find(|c: char| !c.is_ascii_digit()).unwrap_or(rest.len());
         let (digits, tail) = rest.split_at(digits_end);
@@ -63,12 +63,12 @@ pub fn parse_duration(text: &str) -> Result<Duration, String> {
         let Some(unit_index) = UNITS.iter().position(|(names, _)| names.contains(&unit)) else {
             return Err(format!("'{text}': '{unit}' is not a unit; {HINT}"));
         };
-        if unit_index < UNITS.len() - units_left.len() {
+        if unit_index < first_allowed_unit {
             return Err(format!(
                 "'{text}': units must go from large to small and not repeat; {HINT}"
             ));
         }
-        units_left = &UNITS[unit_index + 1..];
+        first_allowed_unit = unit_index + 1;
         let part_ms =
             digits.parse::<u64>().ok().and_then(|number| number.checked_mul(UNITS[unit_index].1));
         total_ms = part_ms
@@ -161,14 +161,16 @@ fn parse_rfc3339(text: &str) -> Option<InstantMs> {
         0,
     )
     .ok()?;
-    let mut at = 19;
+    let mut at = "YYYY-MM-DDThh:mm:ss".len();
     let mut fraction_ms = 0;
     if byte_is(at, b".") {
         let digits = bytes[at + 1..].iter().take_while(|byte| byte.is_ascii_digit()).count();
-        let millis = digits.min(3);
-        fraction_ms = number(at + 1, millis).filter(|_| digits > 0)? * 10u64.pow(3 - millis as u32);
+        let ms_digits = digits.min(3);
+        fraction_ms =
+            number(at + 1, ms_digits).filter(|_| digits > 0)? * 10u64.pow(3 - ms_digits as u32);
+        // Round up if any further digit is not 0.
         fraction_ms +=
-            u64::from(bytes[at + 1 + millis..at + 1 + digits].iter().any(|byte| *byte != b'0'));
+            u64::from(bytes[at + 1 + ms_digits..at + 1 + digits].iter().any(|byte| *byte != b'0'));
         at += 1 + digits;
     }
     let offset_minutes = match bytes.get(at)? {

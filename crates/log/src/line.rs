@@ -190,6 +190,7 @@ impl Line {
                 FieldValue::Literal(value) => value.clone(),
                 FieldValue::Text(text) | FieldValue::Formatted(text) => text.as_str().into(),
             };
+            // Omit a field that repeats the identity, and rename one whose key is taken.
             match identity {
                 Some((own_name, own_value)) if own_name == name && *own_value == value => {}
                 Some((own_name, _)) if own_name == name => add(&format!("field_{name}"), value),

@@ -1,4 +1,5 @@
-//! Clients, roles and sessions.
+//! REST types for roles, sessions and logins, and the conversion of a client's settings to
+//! protobuf. `ClientSettings` and its `copy_to_message` are generated from `proto/rest`.
 
 use boomerang_core::{Invalid, Permission};
 use boomerang_wire::proto::ClientRegistrationRequest;

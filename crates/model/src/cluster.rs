@@ -1,4 +1,7 @@
-//! Cluster status, activity and alarms.
+//! Builds the REST types for cluster status, activity and alarms from protobuf messages.
+//!
+//! Imported types and their `copy_from` are generated from `proto/rest`. That method converts the
+//! plain fields; the code here computes the rest.
 
 use std::collections::BTreeMap;
 

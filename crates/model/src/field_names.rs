@@ -7,8 +7,8 @@ use crate::generated::renames::{BY_REQUEST, COMMON};
 /// Renames the fields of an error about the protobuf request called `message`. If the request is
 /// not known, pass an empty name, and only the names that all requests share are translated.
 pub fn with_rest_names(mut invalid: Invalid, message: &str) -> Invalid {
-    let own = BY_REQUEST.iter().find(|(request, _)| *request == message);
-    let renames = [own.map_or(&[][..], |(_, renames)| renames), COMMON].concat();
+    let of_request = BY_REQUEST.iter().find(|(request, _)| *request == message);
+    let renames = [of_request.map_or(&[][..], |(_, renames)| renames), COMMON].concat();
     let fields: Vec<_> = invalid.fields.iter().map(|field| rest_path(field, &renames)).collect();
     // One protobuf field can stand for several REST fields.
     invalid.fields = fields.iter().flat_map(|field| field.split(", ")).map(Into::into).collect();
@@ -25,11 +25,13 @@ fn rest_path(mut path: &str, renames: &[(&str, &str)]) -> String {
         });
         let (from, to) =
             matching.max_by_key(|(from, _)| from.len()).copied().unwrap_or_else(|| {
+                // Without a rename, the segment only loses its unit suffix.
                 let name = path.split(['.', '[']).next().unwrap_or(path);
                 (name, name.trim_end_matches("_ms"))
             });
         renamed += to;
         path = &path[from.len()..];
+        // What remains of the segment is an array index such as `[3]`, or nothing.
         let Some((index, rest)) = path.split_once('.') else { return renamed + path };
         renamed = format!("{renamed}{index}.");
         path = rest;

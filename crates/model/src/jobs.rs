@@ -1,4 +1,8 @@
-//! Jobs, their attempts and their logs.
+//! Converts jobs, their attempts and their logs between REST types and protobuf messages, and
+//! defines the job types that are not generated.
+//!
+//! Imported types and their `copy_to_message` and `copy_from` are generated from `proto/rest`.
+//! Those methods convert the plain fields; the code here validates and converts the rest.
 
 use std::mem::take;
 
@@ -63,6 +67,7 @@ impl NewJob {
         match command {
             Some(JobCommand::Shell(line)) => input.command.get_or_insert_default().shell = line,
             Some(JobCommand::Argv(argv)) => input.command.get_or_insert_default().argv = argv,
+            // Without a command line, keep `command` only if it has options, such as `env`.
             None => drop(input.command.take_if(|options| *options == Default::default())),
         }
         Ok(job)
@@ -114,6 +119,7 @@ impl From<proto::Job> for Job {
             handler: take(&mut job.handler),
             progress,
             progress_base64,
+            // The message lists the newest attempt first.
             last_attempt: take(&mut job.attempts).into_iter().next().map(JobAttempt::from),
             payload: Payload::from_bytes(&payload, job.headers.take()),
             ..Self::copy_from(job)

@@ -1,4 +1,8 @@
-//! The requests with which workers extend leases and report results.
+//! Converts the REST requests with which workers extend leases, record steps and report results to
+//! protobuf messages, and defines their batch forms.
+//!
+//! Imported types and their `copy_to_message` and `copy_from` are generated from `proto/rest`.
+//! Those methods convert the plain fields; the code here validates and converts the rest.
 
 use boomerang_core::Invalid;
 use boomerang_wire::proto::finish_job_request::Outcome;

@@ -1,4 +1,5 @@
-//! Callbacks and retry policies.
+//! REST types for callbacks and retry policies, and their conversions to and from protobuf
+//! messages. `CallbackDetails` and its `copy_from` are generated from `proto/rest`.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -110,6 +111,7 @@ impl Callback {
             method: self.method.unwrap_or_default(),
             headers: self.headers.into_iter().collect(),
             secret: self.secret.unwrap_or_default(),
+            // In the message, 0 means the default, so a timeout of zero becomes 1 ms.
             timeout_ms: self.timeout.map_or(0, |timeout| timeout.0.max(1)),
             acknowledge: self.acknowledge,
             http2: self.http2,
@@ -212,6 +214,7 @@ pub struct RetryPolicy {
 
 impl Serialize for RetryPolicy {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        // Not recursive: this is the inherent function that `remote = "Self"` generates.
         RetryPolicy::serialize(self, serializer)
     }
 }

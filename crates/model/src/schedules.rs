@@ -1,5 +1,9 @@
-//! Schedules, which repeatedly call back, submit a job or start a run. A schedule is stored as a
-//! task with a name that is unique per client. Its timetable holds the rules for its due times.
+//! Converts schedules and their timetables between REST types and protobuf messages. A schedule is
+//! stored as a task with a name that is unique per client. If it submits a job or starts a run, the
+//! task's callback names the queue or workflow.
+//!
+//! Imported types and their `copy_to_message` and `copy_from` are generated from `proto/rest`.
+//! Those methods convert the plain fields; the code here validates and converts the rest.
 
 use boomerang_core::{Invalid, QueueName, WorkflowName};
 use boomerang_wire::proto;
@@ -108,8 +112,8 @@ impl NewSchedule {
             ("content_type", self.content_type.is_some()),
             ("correlation_id", self.correlation_id.is_some()),
         ];
-        let stray_field = callback_fields.into_iter().find(|(_, is_set)| *is_set);
-        match (&self.callback, self.job.take(), self.workflow.take(), stray_field) {
+        let callback_only_field = callback_fields.into_iter().find(|(_, is_set)| *is_set);
+        match (&self.callback, self.job.take(), self.workflow.take(), callback_only_field) {
             (Some(callback), None, None, _) => {
                 RetryPolicy::add_callback_jitter(&mut self.retry, Some(callback));
                 let mut content_type = self.content_type.take();

@@ -1,4 +1,8 @@
-//! Tasks, their events and the history feed.
+//! Converts tasks, their events and the history feed between REST types and protobuf messages, and
+//! defines the types for a batch of tasks.
+//!
+//! Imported types and their `copy_to_message` and `copy_from` are generated from `proto/rest`.
+//! Those methods convert the plain fields; the code here validates and converts the rest.
 
 use boomerang_core::Invalid;
 use boomerang_wire::proto;
@@ -11,6 +15,9 @@ use crate::{
     Event, FeedPage, Instant, JobTemplate, MissedPolicy, NewTask, OverlapPolicy, Payload,
     RetryPolicy, Task, TaskAttempt, TaskCreated, TaskState, TaskUpdate, ToSchema,
 };
+
+// The due time that the server uses for "never".
+const NEVER_DUE_MS: u64 = u64::MAX;
 
 impl NewTask {
     pub fn into_message(mut self) -> Result<proto::Task, Invalid> {
@@ -41,7 +48,7 @@ impl NewTask {
         if self.idempotency_ttl.is_some() && self.idempotency_key.is_none() {
             return Err(Invalid::new("idempotency_ttl", "requires an idempotency key"));
         }
-        let overlap = match self.overlap {
+        let allows_overlap = match self.overlap {
             None | Some(OverlapPolicy::BufferOne) => false,
             Some(OverlapPolicy::Allow) => true,
             Some(_) => {
@@ -54,7 +61,8 @@ impl NewTask {
         RetryPolicy::add_callback_jitter(&mut self.retry, self.callback.as_ref());
         let task = self.copy_to_message()?;
         let recurrence = task.recurrence.filter(|_| is_recurring);
-        let recurrence = recurrence.map(|options| proto::Recurrence { overlap, ..options });
+        let recurrence =
+            recurrence.map(|options| proto::Recurrence { overlap: allows_overlap, ..options });
         Ok(proto::Task { payload, recurrence, ..task })
     }
 }
@@ -73,6 +81,7 @@ impl From<proto::TaskDetails> for Task {
 }
 
 pub(crate) fn take_task_payload(task: &mut proto::TaskDetails) -> Payload {
+    // A finished task no longer stores its payload, and a job's payload is shown in `job`.
     let is_omitted = TaskState::from(task.state()).is_finished() || task.job.is_some();
     Payload::from_bytes(&task.payload, task.headers.take()).omit_if(is_omitted)
 }
@@ -148,8 +157,9 @@ pub enum TaskBatchItem {
 impl From<proto::Event> for Event {
     fn from(event: proto::Event) -> Self {
         Self {
+            // Attempts count from 1, so 0 marks an event that is not about an attempt.
             occurrence: (event.attempt > 0).then_some(event.occurrence),
-            due: Instant::unless_zero(event.due_ms).filter(|due| due.0 < u64::MAX),
+            due: Instant::unless_zero(event.due_ms).filter(|due| due.0 != NEVER_DUE_MS),
             ..Self::copy_from(event)
         }
     }

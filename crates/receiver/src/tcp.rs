@@ -26,6 +26,7 @@ use boomerang_wire::proto::{self, BoomerangEnvelope, Status, boomerang_envelope:
 use boomerang_wire::{FRAME_BYTES_MAX, decode_envelope, encode_frame, frame_codec};
 
 const READ_BYTES: usize = 64 * 1024;
+const NO_REQUEST_ID: u64 = 0;
 
 /// Delay after a failed accept, which almost always means that file descriptors have run out.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
@@ -115,7 +116,7 @@ impl<H: Handler> Connection<H> {
         let envelope = match decode_envelope(frame) {
             Ok(envelope) => envelope,
             Err(error) => {
-                self.reject(0, &format!("invalid envelope: {error}"));
+                self.reject(NO_REQUEST_ID, &format!("invalid envelope: {error}"));
                 self.release(Instant::now());
                 return false;
             }
@@ -161,8 +162,9 @@ impl<H: Handler> Connection<H> {
             payload: Some(payload),
             request_id,
         };
+        // `None` means now, and sorts before any time.
         let mut at = (!delay.is_zero()).then(|| Instant::now() + delay);
-        if request_id == 0 {
+        if request_id == NO_REQUEST_ID {
             at = at.max(self.last_without_id_at);
             self.last_without_id_at = at;
         }

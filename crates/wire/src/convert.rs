@@ -1,5 +1,8 @@
 //! Conversions between protobuf messages and domain types. Conversions from messages validate their
-//! input.
+//! input. `x_from` parses a message, `x_to` builds one, and `redacted_x` omits secrets.
+//!
+//! A task that submits a job stores the encoded job as its payload. The functions from
+//! [`task_for_job`] on convert to and from that form.
 
 mod enums;
 mod timetable;
@@ -21,8 +24,8 @@ use enums::{missed_from, missed_to};
 pub use timetable::{preview_count, preview_to, task_timetable, timetable_from, timetable_to};
 
 /// Maximum length of a dead-letter URL, the same as for a callback endpoint. It is limited
-/// because every Raft log entry that contains a policy includes the destination.
-const DESTINATION_BYTES_MAX: usize = 2048;
+/// because every Raft log entry that contains a policy includes the URL.
+const DEAD_LETTER_URL_BYTES_MAX: usize = 2048;
 
 /// Parses and validates a callback. Errors name the invalid field.
 pub fn callback_from(message: &proto::CallbackConfig) -> Result<Callback, Invalid> {
@@ -258,7 +261,7 @@ pub fn callback_request(delivery: &Delivery) -> proto::CallbackRequest {
 /// URL, it must be a valid one, so that a URL that cannot receive copies is rejected up front.
 pub fn dead_letter_from(message: &proto::DlqPolicy) -> Result<Option<String>, Invalid> {
     let bytes = message.destination.len();
-    check_limit("dlq.destination", bytes, DESTINATION_BYTES_MAX, "bytes")?;
+    check_limit("dlq.destination", bytes, DEAD_LETTER_URL_BYTES_MAX, "bytes")?;
     reject_sealed_credentials("dlq.destination", &message.destination)?;
     // The original protocol allows any identifier, so a broker's URL is stored like other text.
     let is_broker = boomerang_core::BrokerUrl::protocol_of(&message.destination).is_some();
@@ -373,6 +376,8 @@ fn check_job_of_task(job: &proto::NewJob) -> Result<(), Invalid> {
     Ok(())
 }
 
+/// Encodes `job` as the task's payload. The content type is stored in the job, and the correlation
+/// ID and trace context in the task.
 fn set_job_payload(task: &mut proto::Task, mut job: proto::NewJob) {
     let of_task = task.headers.take().unwrap_or_default();
     let of_job = job.headers.take().unwrap_or_default();
@@ -423,7 +428,7 @@ pub fn content_to(
 pub fn encode_job(mut job: proto::NewJob) -> Bytes {
     let command = job.input.as_mut().and_then(|input| input.command.as_mut());
     let env: BTreeMap<_, _> = command.into_iter().flat_map(|command| command.env.drain()).collect();
-    let labels: BTreeMap<_, _> =
+    let resource_labels: BTreeMap<_, _> =
         job.resources.iter_mut().flat_map(|resources| resources.labels.drain()).collect();
     let job_labels: BTreeMap<_, _> = job.labels.drain().collect();
     let mut bytes = job.encode_to_vec();
@@ -436,7 +441,7 @@ pub fn encode_job(mut job: proto::NewJob) -> Bytes {
         let input = Some(proto::JobInput { command, ..Default::default() });
         bytes.extend(proto::NewJob { input, ..Default::default() }.encode_to_vec());
     }
-    for entry in labels {
+    for entry in resource_labels {
         let resources = Some(proto::Resources { labels: [entry].into(), ..Default::default() });
         bytes.extend(proto::NewJob { resources, ..Default::default() }.encode_to_vec());
     }

@@ -59,6 +59,7 @@ pub fn envelope_outline(mut frame: Bytes) -> Result<BoomerangEnvelope, DecodeErr
     while !frame.is_empty() {
         let (number, wire_type) = decode_key(&mut frame)?;
         let is_nested = wire_type == WireType::LengthDelimited;
+        // Replace a nested message or string with an empty one: a length prefix of 0.
         let mut value = if is_nested { Bytes::from_static(&[0]) } else { frame.clone() };
         // The buffer has the type that `decode_envelope` passes. Any other type would compile a
         // second decoder for every message.
@@ -215,6 +216,7 @@ mod tests {
     #[test]
     fn floods_of_empty_elements_are_rejected() {
         let flood = |number: u32| delimited(number, &[]).repeat(300_000);
+        // In an envelope, field 4 is a task, 26 a batch of tasks, and 44 a batch of cancellations.
         let task = |fields: Vec<u8>| delimited(4, &fields);
         for (name, frame) in [
             ("tasks", delimited(26, &flood(1))),

@@ -13,12 +13,6 @@ macro_rules! problems {
         }
 
         impl Code {
-    /// Whether the shard's state has caused the error. For a request with a request ID, it is then
-    /// the result of every copy.
-    pub fn depends_on_state(self) -> bool {
-        matches!(self, Self::NotFound | Self::TooLate | Self::Conflict)
-    }
-
             /// All error codes.
             pub const ALL: &[Code] = &[$(Code::$code),*];
 
@@ -79,6 +73,12 @@ impl Code {
     /// may soon succeed.
     pub fn is_transient(self) -> bool {
         matches!(self, Code::NotLeader | Code::Overloaded | Code::MaybeDone)
+    }
+
+    /// Whether the shard's state has caused the error. For a request with a request ID, it is then
+    /// the result of every copy.
+    pub fn depends_on_state(self) -> bool {
+        matches!(self, Self::NotFound | Self::TooLate | Self::Conflict)
     }
 
     /// Returns the error code of a response, or `None` on success.

@@ -1,4 +1,5 @@
-//! The clients, workers and receiver of a backup test.
+//! The clients, workers and receiver of a backup test. A *marker* is a task that is not due during
+//! the test, so that it shows what the backup contains.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -29,6 +29,8 @@ use crate::run::{Outcome, RunError, nodes_verdict, recorder};
 
 const NODES: usize = 3;
 const SHARDS: u16 = 6;
+/// The Raft group of the system shard. Groups 1 to [`SHARDS`] are the initial data shards.
+const SYSTEM_GROUP: u16 = 0;
 /// Time limit for each step.
 const TIMEOUT: Duration = Duration::from_secs(90);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -144,13 +146,14 @@ impl BackupTest<'_> {
         wait_until("the load is running", || self.recorder.with_events(is_warmed_up)).await?;
         load.write_markers().await;
         // An inconsistent backup of a migration can leave slots without an owner. The restored
-        // cluster could then not be listed, and no checker would run.
-        let is_disturbed = self.settings.inject.is_empty();
+        // cluster could then not be listed, and no checker would run. So migrate only if no
+        // bug is injected.
+        let adds_shard = self.settings.inject.is_empty();
         let mut killed = None;
-        if is_disturbed {
+        if adds_shard {
             (self.progress)("adding a shard, and killing the system shard's leader");
             Box::pin(load.start_migration(SHARDS)).await?;
-            killed = Some(kill_leader(old, 0).await?);
+            killed = Some(kill_leader(old, SYSTEM_GROUP).await?);
         }
         (self.progress)("taking the backup");
         Box::pin(self.back_up(old, &load, repository)).await?;
@@ -166,7 +169,7 @@ impl BackupTest<'_> {
         }
         tasks.shutdown().await;
         load.client.disconnect();
-        Ok(SHARDS + u16::from(is_disturbed))
+        Ok(SHARDS + u16::from(adds_shard))
     }
 
     /// Takes a backup, with retries. Meanwhile writes one round of markers after another, so that

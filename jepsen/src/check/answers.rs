@@ -17,6 +17,9 @@
 //!
 //! A delivery that was dispatched before a cancel or edit may still be in transit. It may arrive up
 //! to [`Limits::stale_us`] (the staleness limit) after the response to that cancel or edit.
+//!
+//! A *cursor* is a pair `(occurrence, attempt)`, which orders a task's attempts. An *index* is an
+//! event's position in the history.
 
 use std::collections::BTreeMap;
 
@@ -134,7 +137,7 @@ fn check_cancelled(
     limits: &Limits,
     findings: &mut Findings,
 ) {
-    let Some((_, ended_us, ended)) = cancel.end else { return };
+    let Some((_, ended_us, end_index)) = cancel.end else { return };
     if task.every_ms().is_none() {
         if let Some(arrival) = task.deliveries.first() {
             let message =
@@ -149,10 +152,10 @@ fn check_cancelled(
     let last_delivered = task
         .deliveries
         .iter()
-        .take_while(|arrival| arrival.index < ended)
+        .take_while(|arrival| arrival.index < end_index)
         .map(|arrival| arrival.cursor().0)
         .max();
-    let later_arrivals = task.deliveries.iter().skip_while(|arrival| arrival.index < ended);
+    let later_arrivals = task.deliveries.iter().skip_while(|arrival| arrival.index < end_index);
     for arrival in later_arrivals {
         let n = arrival.cursor().0;
         let may_be_stale = last_delivered.is_some_and(|last_delivered| n <= last_delivered)
@@ -230,15 +233,17 @@ fn check_not_found(
     limits: &Limits,
     findings: &mut Findings,
 ) {
-    let Some((_, _, ended)) = operation.end else { return };
+    let Some((_, _, end_index)) = operation.end else { return };
     let Some(acknowledged) = task.acknowledged().filter(|ack| ack.index < operation.call_index)
     else {
         return;
     };
-    let cancels = task.cancels.iter().filter(|cancel| cancel.call_index != operation.call_index);
-    let may_be_cancelled =
-        cancels.into_iter().any(|cancel| may_have_cancelled(cancel) && cancel.call_index < ended);
-    if may_be_cancelled || tasks.settled_from(task, limits).is_some_and(|from| from < ended) {
+    let other_cancels =
+        task.cancels.iter().filter(|cancel| cancel.call_index != operation.call_index);
+    let may_be_cancelled = other_cancels
+        .into_iter()
+        .any(|cancel| may_have_cancelled(cancel) && cancel.call_index < end_index);
+    if may_be_cancelled || tasks.settled_from(task, limits).is_some_and(|from| from < end_index) {
         return;
     }
     let events = acknowledged.operation.events().into_iter().chain(operation.events());
@@ -303,7 +308,10 @@ fn is_superseded_by(task: &TaskHistory<'_>, version: u32, edit: &Edit<'_>) -> bo
     }
     let precedes_edit = |candidate: &Edit<'_>| {
         candidate.acknowledged_due_ms().is_some()
-            && candidate.operation.end.is_some_and(|(.., ended)| ended < edit.operation.call_index)
+            && candidate
+                .operation
+                .end
+                .is_some_and(|(.., end_index)| end_index < edit.operation.call_index)
     };
     version == FIRST_VERSION
         || task
@@ -320,18 +328,18 @@ fn check_edited(task: &TaskHistory<'_>, edit: &Edit<'_>, limits: &Limits, findin
     // single attempt has no earlier attempt either, so it must never deliver an old version.
     let single_attempt = task.every_ms().is_none()
         && task.first_registration().is_some_and(|request| request.attempts == 1);
-    let from_us = if single_attempt { 0 } else { ended_us + limits.stale_us + 1 };
+    let forbidden_from_us = if single_attempt { 0 } else { ended_us + limits.stale_us + 1 };
     // If a get found the new version at some attempt, the cluster had not given up on that attempt.
     // It cannot have been in transit during the edit, and neither can a later one.
-    let next_attempt = task
+    let first_edited_cursor = task
         .gets
         .iter()
         .filter_map(found_state)
         .find_map(|(version, cursor)| (version == edit.version).then_some(cursor));
     let is_invalid = |arrival: &&Arrival<'_>| {
         is_superseded_by(task, arrival.delivery.version, edit)
-            && (arrival.at_us >= from_us
-                || next_attempt.is_some_and(|next| arrival.cursor() >= next))
+            && (arrival.at_us >= forbidden_from_us
+                || first_edited_cursor.is_some_and(|next| arrival.cursor() >= next))
     };
     if let Some(arrival) = task.deliveries.iter().find(is_invalid) {
         let message =
@@ -384,13 +392,15 @@ fn check_conditional_edits(task: &TaskHistory<'_>, findings: &mut Findings) {
 /// the attempt that a get found during the pause.
 fn check_paused(task: &TaskHistory<'_>, findings: &mut Findings) {
     let Some(pause) = &task.pause else { return };
-    let (Some(CallResult::Paused { in_flight }), Some((.., paused))) = (pause.result(), pause.end)
+    let (Some(CallResult::Paused { in_flight }), Some((.., pause_index))) =
+        (pause.result(), pause.end)
     else {
         return;
     };
-    let resumed = task.resumes.first().map_or(u64::MAX, |resume| resume.call_index);
+    let resume_index = task.resumes.first().map_or(u64::MAX, |resume| resume.call_index);
     let is_during_pause = |get: &&Operation<'_>| {
-        get.call_index > paused && get.end.is_some_and(|(.., ended)| ended < resumed)
+        get.call_index > pause_index
+            && get.end.is_some_and(|(.., end_index)| end_index < resume_index)
     };
     let first_forbidden = match in_flight {
         Some((occurrence, attempt)) => Some((*occurrence, attempt + 1)),
@@ -399,7 +409,8 @@ fn check_paused(task: &TaskHistory<'_>, findings: &mut Findings) {
         }
     };
     let Some(first_forbidden) = first_forbidden else { return };
-    let mut before_resume = task.deliveries.iter().take_while(|arrival| arrival.index < resumed);
+    let mut before_resume =
+        task.deliveries.iter().take_while(|arrival| arrival.index < resume_index);
     if let Some(arrival) = before_resume.find(|arrival| arrival.cursor() >= first_forbidden) {
         let (occurrence, attempt) = arrival.cursor();
         let message = format!(
@@ -412,6 +423,9 @@ fn check_paused(task: &TaskHistory<'_>, findings: &mut Findings) {
 
 #[cfg(test)]
 mod tests {
+    // Times are in milliseconds. A request's arguments begin with its start time, its end time and
+    // its task, which is always 1. A delivery's arguments begin with its arrival time.
+
     use boomerang_core::Missed;
 
     use super::*;

@@ -1,7 +1,10 @@
 //! The checkers for a backup test ([`crate::backup`]).
 //!
 //! The snapshot is taken at an unknown instant between `BackupBegan` and `BackupEnded`. Whatever
-//! happened in that period may or may not be in the backup.
+//! happened in that period may or may not be in the backup. The cluster is then destroyed, restored
+//! with delivery paused, and resumed. All items are listed before the resume (the *first listing*)
+//! and at the end (the *last listing*). A *marker* is a task that is not due during the test, so it
+//! shows what the backup contains.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -46,7 +46,7 @@ impl ClockSkew {
                     let active_faults = if may_start_skew(note) {
                         active_faults + 1
                     } else {
-                        active_faults - u64::from(ends_skew(note)).min(active_faults)
+                        u64::saturating_sub(active_faults, u64::from(ends_skew(note)))
                     };
                     ongoing = (active_faults > 0).then_some((since_us, active_faults));
                     if active_faults == 0 && ends_skew(note) {

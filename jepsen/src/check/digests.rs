@@ -20,6 +20,7 @@ pub(super) fn check(history: &History, _: &Limits) -> Verdict {
         "Replicas of a shard have the same state at the same Raft log entry",
     );
     let mut digests_by_entry: BTreeMap<(u16, u64), Vec<Reported<'_>>> = BTreeMap::new();
+    // The index of the first event that mentions each group.
     let mut groups: BTreeMap<u16, u64> = BTreeMap::new();
     let mut digests = 0;
     for (index, event) in (0..).zip(&history.events) {

@@ -198,7 +198,7 @@ fn check_effect_order(task: &TaskHistory<'_>, limits: &Limits, findings: &mut Fi
     for effect in effects {
         if effect.fence() > highest.fence() {
             highest = effect;
-        } else if effect.cursor().0 != highest.cursor().0
+        } else if effect.delivery.occurrence != highest.delivery.occurrence
             && effect.at_us - highest.at_us > limits.stale_us
         {
             let message = format!(

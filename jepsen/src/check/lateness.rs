@@ -52,63 +52,17 @@ pub(super) fn check(history: &History, limits: &Limits) -> Verdict {
     let mut lateness = Lateness::default();
     let bounds = LatenessBounds::from_history(history, limits);
     for task in &tasks.all {
-        for FirstArrival { due_us, blocked_until_us, arrival } in
-            earliest_arrivals(history, task, limits)
-        {
-            let ready_us = due_us.max(blocked_until_us);
-            let Some(bound) = bounds.find(due_us, ready_us) else { continue };
-            // A datagram needs no connection, so a node cannot tell lost egress from a receiver
-            // that does not respond.
-            if arrival.delivery.datagram && bound.kind != FaultKind::HungDisk {
-                continue;
-            }
-            // A cancelled task is not retried. Its lost attempt arrives when TCP retransmits it.
-            let deadline_us = ready_us.saturating_add(bound.late_us);
-            let is_cancelled = task
-                .cancels
-                .iter()
-                .any(|cancel| may_have_cancelled(cancel) && cancel.called_us < deadline_us);
-            if is_cancelled && bound.kind != FaultKind::HungDisk {
-                continue;
-            }
-            let late_us = arrival.at_us.saturating_sub(due_us);
-            lateness.bounded.push(late_us);
-            if arrival.at_us > deadline_us {
-                let message = format!(
-                    "{}, occurrence {}: arrived {late_us} us late, but {} allows only {} us",
-                    task.name(),
-                    arrival.delivery.occurrence,
-                    bound.kind,
-                    bound.late_us
-                );
-                findings.add([arrival.index], message);
-            }
-        }
-        for FirstArrival { due_us, blocked_until_us, arrival } in
-            first_attempts(history, task, limits, recovered_us)
-        {
-            let late_us = arrival.at_us.saturating_sub(due_us);
-            let phase = match due_us {
-                _ if due_us >= recovered_us => &mut lateness.after,
-                _ if due_us >= first_fault_us => &mut lateness.during,
-                _ => &mut lateness.before,
+        lateness.bounded.extend(check_fault_bounds(history, task, limits, &bounds, &mut findings));
+        for first in first_attempts(history, task, limits, recovered_us) {
+            let phase = if first.start_us >= recovered_us {
+                check_on_time(task, &first, limits, &mut findings);
+                &mut lateness.after
+            } else if first.start_us >= first_fault_us {
+                &mut lateness.during
+            } else {
+                &mut lateness.before
             };
-            phase.push(late_us);
-            if due_us >= recovered_us
-                && arrival.at_us > due_us.max(blocked_until_us) + limits.late_us
-            {
-                let (occurrence, _) = arrival.cursor();
-                let suffix = if arrival.delivery.attempt == 1 {
-                    ""
-                } else {
-                    ", and its first attempt never arrived"
-                };
-                let message = format!(
-                    "{}, occurrence {occurrence}: arrived {late_us} us late{suffix}",
-                    task.name()
-                );
-                findings.add([arrival.index], message);
-            }
+            phase.push(first.late_us());
         }
     }
     check_step_downs(history, &bounds, &mut findings);
@@ -129,6 +83,72 @@ pub(super) fn check(history: &History, limits: &Limits) -> Verdict {
     findings.verdict(counts)
 }
 
+/// Checks an occurrence that was due after recovery against the general lateness limit.
+fn check_on_time(
+    task: &TaskHistory<'_>,
+    first: &FirstArrival<'_, '_>,
+    limits: &Limits,
+    findings: &mut Findings,
+) {
+    let arrival = first.arrival;
+    if arrival.at_us > first.ready_us() + limits.late_us {
+        let (occurrence, _) = arrival.cursor();
+        let late_us = first.late_us();
+        let suffix = if arrival.delivery.attempt == 1 {
+            ""
+        } else {
+            ", and its first attempt never arrived"
+        };
+        let message =
+            format!("{}, occurrence {occurrence}: arrived {late_us} us late{suffix}", task.name());
+        findings.add([arrival.index], message);
+    }
+}
+
+/// Checks the occurrences that were due during a fault with a bound. Returns their lateness.
+fn check_fault_bounds(
+    history: &History,
+    task: &TaskHistory<'_>,
+    limits: &Limits,
+    bounds: &LatenessBounds<'_>,
+    findings: &mut Findings,
+) -> Vec<u64> {
+    let mut samples = Vec::new();
+    for first in earliest_arrivals(history, task, limits) {
+        let arrival = first.arrival;
+        let ready_us = first.ready_us();
+        let Some(bound) = bounds.find(first.start_us, ready_us) else { continue };
+        // A datagram needs no connection, so a node cannot tell lost egress from a receiver
+        // that does not respond.
+        if arrival.delivery.datagram && bound.kind != FaultKind::HungDisk {
+            continue;
+        }
+        // A cancelled task is not retried. Its lost attempt arrives when TCP retransmits it.
+        let deadline_us = ready_us.saturating_add(bound.late_us);
+        let is_cancelled = task
+            .cancels
+            .iter()
+            .any(|cancel| may_have_cancelled(cancel) && cancel.called_us < deadline_us);
+        if is_cancelled && bound.kind != FaultKind::HungDisk {
+            continue;
+        }
+        let late_us = first.late_us();
+        samples.push(late_us);
+        if arrival.at_us > deadline_us {
+            let message = format!(
+                "{}, occurrence {}: arrived {late_us} us late, but {} allows only {} us",
+                task.name(),
+                arrival.delivery.occurrence,
+                bound.kind,
+                bound.late_us
+            );
+            findings.add([arrival.index], message);
+        }
+    }
+    samples
+}
+
+/// Reports a node that kept its shards while its disk hung, unless another fault may explain that.
 fn check_step_downs(history: &History, bounds: &LatenessBounds<'_>, findings: &mut Findings) {
     for (index, event) in (0..).zip(&history.events) {
         let EventType::Fault(fault) = &event.kind else { continue };
@@ -149,11 +169,22 @@ pub fn percentile(sorted: &[u64], percent: usize) -> u64 {
 
 /// The arrival at which an occurrence's lateness is measured.
 struct FirstArrival<'a, 'h> {
-    /// The time from which lateness is measured.
-    due_us: u64,
+    /// When the measurement starts: the due time, or later in the cases listed at the top.
+    start_us: u64,
     /// The time until which the receiver may still have been handling the previous occurrence.
     blocked_until_us: u64,
     arrival: &'a Arrival<'h>,
+}
+
+impl FirstArrival<'_, '_> {
+    fn late_us(&self) -> u64 {
+        self.arrival.at_us.saturating_sub(self.start_us)
+    }
+
+    /// The time from which a lateness limit counts.
+    fn ready_us(&self) -> u64 {
+        self.start_us.max(self.blocked_until_us)
+    }
 }
 
 /// For each occurrence, the first arrival of any attempt.
@@ -166,7 +197,7 @@ fn earliest_arrivals<'a, 'h>(
     for arrival in &task.deliveries {
         firsts.entry(arrival.delivery.occurrence).or_insert(arrival);
     }
-    with_due_times(history, task, limits, firsts)
+    with_start_times(history, task, limits, firsts)
 }
 
 /// For each occurrence, the first arrival of its first attempt, or of a retry if that was lost.
@@ -195,12 +226,12 @@ fn first_attempts<'a, 'h>(
             firsts.entry(occurrence).or_insert(arrival);
         }
     }
-    with_due_times(history, task, limits, firsts)
+    with_start_times(history, task, limits, firsts)
 }
 
 /// Determines from when the lateness of each arrival in `firsts` is measured. The keys are
 /// occurrences.
-fn with_due_times<'a, 'h>(
+fn with_start_times<'a, 'h>(
     history: &History,
     task: &TaskHistory<'h>,
     limits: &Limits,
@@ -210,13 +241,13 @@ fn with_due_times<'a, 'h>(
     for arrival in &task.deliveries {
         last_arrivals.insert(arrival.delivery.occurrence, arrival.at_us);
     }
-    let mut acknowledged_us: BTreeMap<u32, Option<u64>> = BTreeMap::new();
+    let mut acknowledgements: BTreeMap<u32, Option<u64>> = BTreeMap::new();
     let resumed_us = task.resumes.last().and_then(|resume| resume.ended_us());
     let mut first_arrivals = Vec::with_capacity(firsts.len());
     for (occurrence, arrival) in firsts {
         let version = arrival.delivery.version;
         // Skip versions whose registration or edit was never acknowledged.
-        let Some(acknowledged_us) = *acknowledged_us
+        let Some(acknowledged_us) = *acknowledgements
             .entry(version)
             .or_insert_with(|| version_acknowledged_us(task, version))
         else {
@@ -226,10 +257,10 @@ fn with_due_times<'a, 'h>(
         let previous_us =
             last_arrivals.range(..occurrence).next_back().map(|(_, last_us)| *last_us);
         let waited_until_us = previous_us.max(resumed_us).unwrap_or(0).min(arrival.at_us);
-        let due_us = due_us.max(acknowledged_us).max(waited_until_us);
+        let start_us = due_us.max(acknowledged_us).max(waited_until_us);
         let blocked_until_us =
             previous_us.map_or(0, |previous_us| previous_us + limits.response_us);
-        first_arrivals.push(FirstArrival { due_us, blocked_until_us, arrival });
+        first_arrivals.push(FirstArrival { start_us, blocked_until_us, arrival });
     }
     first_arrivals
 }

@@ -117,18 +117,21 @@ fn check_outcome(
     let due_us = tasks.history.since_start_us(due_ms).max(last_acknowledged_us(task, acknowledged));
     let late_us = limits.late_us.min(LATE_US_MAX);
     let final_versions = FinalVersions::for_task(task);
-    if task.deliveries.iter().any(|arrival| {
+    let is_accepted = task.deliveries.iter().any(|arrival| {
         arrival.delivery.accepted && final_versions.contains(arrival.delivery.version)
-    }) {
+    });
+    let history_ends_too_soon = || {
+        tasks
+            .recovered_us(limits.recovery_us)
+            .is_none_or(|recovered_us| due_us.max(recovered_us) + late_us > tasks.end_us)
+    };
+    if is_accepted {
         counts.accepted += 1;
     } else if task.may_be_cancelled() {
         counts.cancelled += 1;
     } else if task.is_dead_letter(0) {
         counts.dead_letters += 1;
-    } else if tasks
-        .recovered_us(limits.recovery_us)
-        .is_none_or(|recovered_us| due_us.max(recovered_us) + late_us > tasks.end_us)
-    {
+    } else if history_ends_too_soon() {
         counts.not_due += 1;
     } else if awaits_retry(tasks, task, &final_versions) {
         counts.waiting += 1;
@@ -214,7 +217,7 @@ fn awaits_retry(
     // pending.
     let was_rejected =
         || task.deliveries.iter().any(|arrival| final_versions.contains(arrival.delivery.version));
-    !tasks.has_final_states && was_rejected() || tasks.is_pending_in_future(task)
+    (!tasks.has_final_states && was_rejected()) || tasks.is_pending_in_future(task)
 }
 
 fn describe_loss(task: &TaskHistory<'_>) -> String {

@@ -147,13 +147,13 @@ impl<'h> RecurringTask<'_, 'h> {
     fn check_gaps(&self, counts: &mut Counts, findings: &mut Findings) {
         let mut previous: Option<(u64, &ObservedOccurrence<'_, 'h>)> = None;
         for (&n, observed) in &self.observed {
-            let first = previous.map_or(0, |(n, _)| n + 1);
+            let expected = previous.map_or(0, |(n, _)| n + 1);
             // Ignore a gap that spans an edit, because the edit moved all due times.
             let version =
                 previous.map_or(FIRST_VERSION, |(_, observed)| observed.last.delivery.version);
-            if first < n && version == observed.first.delivery.version {
-                let missing = (first..n).find(|n| !self.task.is_dead_letter(*n));
-                counts.skipped += n - first;
+            if expected < n && version == observed.first.delivery.version {
+                let missing = (expected..n).find(|n| !self.task.is_dead_letter(*n));
+                counts.skipped += n - expected;
                 if let Some(missing) = missing
                     && let Some(reason) = self.invalid_skip_reason(previous, missing, n, observed)
                 {
@@ -195,11 +195,11 @@ impl<'h> RecurringTask<'_, 'h> {
             return (observed.first.at_us + ahead_us < due_us(latest))
                 .then(|| format!("although at most {max} were due when occurrence {n} arrived"));
         }
-        let late_max_us = LATE_US_MAX.max(self.every_ms * 1000);
+        let missed_after_us = LATE_US_MAX.max(self.every_ms * 1000);
         let done_us = previous.map_or(self.acknowledged.at_us, |(_, observed)| observed.last.at_us);
         let previous_finished_in_time = done_us + self.limits.response_us + self.limits.late_us
             < due_us(n)
-            && self.limits.late_us < late_max_us;
+            && self.limits.late_us < missed_after_us;
         (previous_finished_in_time && self.is_fault_free(due_us(missing), done_us)).then(|| {
             format!(
                 "although no fault was active and the previous one finished long before {n} was \
@@ -274,12 +274,12 @@ impl<'h> RecurringTask<'_, 'h> {
             return;
         }
         let final_state_events = self.task.final_states.iter().map(|(index, ..)| *index);
-        let events = last_arrival.map_or(self.acknowledged.index, |arrival| arrival.index);
+        let last_event = last_arrival.map_or(self.acknowledged.index, |arrival| arrival.index);
         let message = format!(
             "{}: next occurrence was due at {due_ms}, but deliveries stopped",
             self.task.name()
         );
-        findings.add(std::iter::once(events).chain(final_state_events), message);
+        findings.add(std::iter::once(last_event).chain(final_state_events), message);
     }
 
     /// Whether the task's final occurrence was delivered or may have been skipped.
@@ -290,12 +290,13 @@ impl<'h> RecurringTask<'_, 'h> {
             let (n, due_ms) = last.map_or((0, self.acknowledged.due_ms), |(n, observed)| {
                 (*n, observed.last.delivery.due_ms)
             });
-            let last_ms = due_ms + count.saturating_sub(n + 1) * self.every_ms;
-            let last_us = self.tasks.history.since_start_us(last_ms);
+            let final_due_ms = due_ms + count.saturating_sub(n + 1) * self.every_ms;
+            let final_due_us = self.tasks.history.since_start_us(final_due_ms);
             // A delay within the lateness limit also makes a task skip its last occurrences.
             let is_gone = self.tasks.has_final_states && self.task.final_states.is_empty();
-            let is_within_delay = last_ms - due_ms < self.limits.late_us / 1000;
-            self.missed == Missed::Skip && (last_us < recovered_us || is_gone && is_within_delay)
+            let is_within_delay = final_due_ms - due_ms < self.limits.late_us / 1000;
+            self.missed == Missed::Skip
+                && (final_due_us < recovered_us || (is_gone && is_within_delay))
         };
         last.is_some_and(|(n, _)| n + 1 >= count) || may_be_skipped()
     }
@@ -354,6 +355,7 @@ mod tests {
         occurrences.into_iter().fold(history, |history, n| history.occurrence(at(n), 1, n, at(n)))
     }
 
+    /// The due time of occurrence `n`, in milliseconds.
     fn at(n: u64) -> u64 {
         2_000 + n * 2_000
     }

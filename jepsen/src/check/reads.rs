@@ -104,6 +104,7 @@ pub(super) fn check(history: &History, limits: &Limits) -> Verdict {
     let tasks = TaskIndex::from_history(history);
     let guarantee = "Each task is linearizable: gets and lists reflect every acknowledged write";
     let mut findings = Findings::new("reads", guarantee);
+    // For each task, the index of the event from which the cluster may have settled it.
     let settled: Vec<Option<u64>> =
         tasks.all.iter().map(|task| tasks.settled_from(task, limits)).collect();
     let for_task =
@@ -217,7 +218,7 @@ fn task_transitions(task: &TaskHistory<'_>, settled: Option<u64>) -> Vec<Transit
     transitions
 }
 
-/// Adds the transition for an operation. If the operation has a result, `from_result` maps it to a
+/// Adds the transition for an operation. If the operation has a result, `from_result` maps it to an
 /// input. If its outcome is unknown, the input is `if_indeterminate`.
 fn add_transition(
     transitions: &mut Vec<Transition>,
@@ -276,8 +277,8 @@ fn add_lists(
         let belongs_to_client = |index: &usize| {
             tasks.all[*index].first_registration().is_some_and(|request| request.client == client)
         };
-        let members: Vec<usize> = (0..tasks.all.len()).filter(belongs_to_client).collect();
-        add_absent(tasks, &members, &may_end_from, &lists, transitions);
+        let client_tasks: Vec<usize> = (0..tasks.all.len()).filter(belongs_to_client).collect();
+        add_absent(tasks, &client_tasks, &may_end_from, &lists, transitions);
     }
     unknown_ids
 }
@@ -289,17 +290,18 @@ fn add_lists(
 /// depends on the number of pending tasks, not on the total number of tasks.
 fn add_absent(
     tasks: &TaskIndex<'_>,
-    members: &[usize],
+    client_tasks: &[usize],
     may_end_from: &[u64],
     lists: &[List],
     transitions: &mut [Vec<Transition>],
 ) {
-    let mut known_tasks: Vec<(u64, usize)> = members
+    let mut known_tasks: Vec<(u64, usize)> = client_tasks
         .iter()
         .filter_map(|index| Some((known_from(&tasks.all[*index], &transitions[*index])?, *index)))
         .collect();
     known_tasks.sort_unstable();
     let mut known_tasks = known_tasks.into_iter().peekable();
+    // Pairs of (index of the event from which the task may have ended, task).
     let mut tracked: Vec<(u64, usize)> = Vec::new();
     for list in lists {
         while let Some((from, index)) = known_tasks.next_if(|(from, _)| *from < list.to) {
@@ -498,9 +500,10 @@ impl Search<'_> {
         let State::Pending { version: current, due_ms, cursor: before } = state else {
             return None;
         };
-        let same_due =
-            self.due_time_varies || cursor.1 > 1 || due_ms.is_none_or(|due_ms| due_ms == found_ms);
-        let due_ms = if self.due_time_varies || cursor.1 > 1 { due_ms } else { Some(found_ms) };
+        let (_, attempt) = cursor;
+        let has_own_due_time = self.due_time_varies || attempt > 1;
+        let same_due = has_own_due_time || due_ms.is_none_or(|due_ms| due_ms == found_ms);
+        let due_ms = if has_own_due_time { due_ms } else { Some(found_ms) };
         (version == current && same_due && cursor >= before).then_some(State::Pending {
             version,
             due_ms,

@@ -1,5 +1,8 @@
 //! The environment that test machines run in. Each machine gets its own network namespace and disk
 //! image. If namespaces are not permitted, all share the loopback interface and the local disk.
+//!
+//! Hosts 1 to `nodes` run the nodes, `nodes + 1` runs etcd, and `nodes + 2` is the test process,
+//! with the clients and receivers.
 
 use std::io::{self, Write};
 use std::net::{IpAddr, Ipv4Addr};

@@ -132,6 +132,7 @@ pub struct Links {
 
 impl Links {
     pub fn healthy(nodes: usize) -> Self {
+        // The nodes, etcd, the test process, and the unused number 0.
         let machines = nodes + 3;
         Self {
             nodes,

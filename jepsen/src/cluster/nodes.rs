@@ -181,6 +181,7 @@ impl Cluster {
         operation: fn(&Environment, &Path) -> io::Result<()>,
     ) -> io::Result<()> {
         let cluster = self.clone();
+        // The machine's directory, which holds the mount point and the disk image.
         let dir = machine.disk.with_file_name("");
         let task = tokio::task::spawn_blocking(move || operation(&cluster.inner.environment, &dir));
         task.await.expect("the disk operation does not panic")

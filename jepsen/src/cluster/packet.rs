@@ -20,8 +20,10 @@ pub(super) fn is_callback(packet: &[u8]) -> bool {
     let Some(header) = packet.first_chunk::<IP_HEADER_LEN>() else { return false };
     let header_len = usize::from(header[0] & 0x0f) * 4;
     let Some(&[high, low]) = packet.get(header_len..header_len + 2) else { return false };
-    match header[9] {
-        TCP => ![TCP_PORT, HTTP_PORT].contains(&u16::from_be_bytes([high, low])),
+    let source_port = u16::from_be_bytes([high, low]);
+    let protocol = header[9];
+    match protocol {
+        TCP => ![TCP_PORT, HTTP_PORT].contains(&source_port),
         UDP => true,
         _ => false,
     }

@@ -290,7 +290,8 @@ impl Forwarder {
 /// Returns the destination of an IPv4 packet if it is in the sender's /24 subnet.
 fn destination(packet: &[u8], sender: Ipv4Addr) -> Option<Ipv4Addr> {
     let [first_byte, ..] = packet else { return None };
-    if first_byte >> 4 != 4 {
+    let ip_version = first_byte >> 4;
+    if ip_version != 4 {
         return None;
     }
     let address: [u8; 4] = packet.get(16..20)?.try_into().ok()?;

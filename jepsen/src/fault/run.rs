@@ -141,7 +141,7 @@ async fn recover(cluster: &Cluster, clean: bool) -> bool {
     // If injecting or ending a fault failed, also count nodes that are still starting, because the
     // failure may have been a timeout while waiting for them.
     let is_down =
-        |status: &MachineStatus| status.pid.is_none() || !clean && status.state != NodeState::Up;
+        |status: &MachineStatus| status.pid.is_none() || (!clean && status.state != NodeState::Up);
     let down_hosts: Vec<Host> = cluster
         .statuses()
         .iter()

@@ -103,7 +103,8 @@ pub enum WorkflowCallResult {
     Kept {
         id: String,
     },
-    /// The task `id` now has the request's content. It is either the old holder or its follower.
+    /// The task `id` now has the request's content. It is either the old holder, or a new task that
+    /// waits for the old holder to finish.
     Replaced {
         id: String,
     },
@@ -117,8 +118,8 @@ pub enum WorkflowCallResult {
         entries: Vec<LedgerEntry>,
     },
     /// The workflow run was cancelled. `not_started` lists the steps that had not started.
-    /// `possibly_in_flight` lists the steps that may be in flight, and is `None` if the server truncated
-    /// that list.
+    /// `possibly_in_flight` lists the steps that may be in flight, and is `None` if the server
+    /// truncated that list.
     Cancelled {
         not_started: BTreeSet<String>,
         possibly_in_flight: Option<BTreeSet<String>>,
@@ -186,8 +187,8 @@ pub enum Rule {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum BacklogPolicy {
-    #[default]
     /// Delivers every occurrence, one at a time.
+    #[default]
     AllInTurn,
     /// Delivers every occurrence, and allows them to overlap.
     AllAtOnce,

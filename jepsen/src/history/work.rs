@@ -255,7 +255,7 @@ pub struct Origin {
     pub occurrence: u64,
 }
 
-/// One worker's lease of a job.
+/// One attempt of a job: one worker's lease of it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct JobRun {

@@ -54,6 +54,7 @@ pub fn series(history: &History) -> Series {
     let end_us = history.events.last().map_or(0, |event| event.at_us).max(SECOND_US);
     let step_us = end_us.div_ceil(SECOND_US).div_ceil(STEPS_MAX).max(1) * SECOND_US;
     let steps = usize::try_from(end_us / step_us + 1).expect("the step count fits in usize");
+    // What one event adds to the rate of its step.
     let per_second = SECOND_US as f64 / step_us as f64;
     let mut series = Series {
         step_us,

@@ -118,6 +118,7 @@ pub fn run_batch(settings: &BatchSettings, progress: impl Fn(&str) + Sync) -> Su
             scope.spawn(work);
         }
     });
+    // Repeat a seed of a checker that usually had nothing to check, to get its outcome.
     let uncovered = || coverage.into_inner().failing_seed().map(run_seed).map(failed_run);
     let failure = failure.into_inner().or_else(uncovered);
     Summary {

@@ -78,6 +78,7 @@ pub struct Client {
     /// Number of idempotency keys used so far.
     keys: u64,
     tasks: Vec<OwnTask>,
+    /// By maximum attempts and receiver name.
     policies: BTreeMap<(u32, &'static str), Arc<Policy>>,
 }
 
@@ -172,6 +173,7 @@ impl Client {
         Duration::from_millis(self.rng.random_range(min_ms..max_ms))
     }
 
+    /// Returns a number that identifies one registration's payload among those of all clients.
     fn new_token(&mut self) -> Token {
         self.tokens += 1;
         u64::from(self.process) * 1_000_000 + self.tokens
@@ -224,6 +226,8 @@ impl Client {
         }
     }
 
+    /// Registers a task with at most `attempts` attempts, of which the receiver rejects the first
+    /// `rejections`.
     async fn one_shot(&mut self, workload: &str, attempts: u32, rejections: u32, fenced: bool) {
         let registration =
             Registration { refusals: rejections, ..self.registration(workload, attempts) };
@@ -556,7 +560,8 @@ impl Client {
         }
     }
 
-    /// Retries a read until a node serves it. Returns `None` on timeout.
+    /// Retries a read until a node serves it. Returns `None` on timeout. `read` returns `None` to
+    /// ask for another try.
     async fn read<T>(
         &mut self,
         route: Route,

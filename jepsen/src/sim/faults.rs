@@ -30,8 +30,8 @@ const SLOW_SYNC_MS: (u64, u64) = (20, 400);
 /// Possible sizes of a wall-clock jump, in either direction.
 const JUMP_SECONDS: [i64; 5] = [1, 2, 30, 3_600, 48 * 3_600];
 
-/// Fault-free time after a disk snapshot is taken. Every peer then has a durable write mark that
-/// exposes the snapshot. Without any such evidence, the guarantees do not hold.
+/// Fault-free time after a disk snapshot is taken. Every peer then durably remembers a later write
+/// of the node, which exposes the snapshot. Without any such evidence, the guarantees do not hold.
 const SNAPSHOT_AGE_MIN: Duration = Duration::from_secs(4);
 /// Probability that a pending loss of state is injected after any one fault.
 const STATE_LOSS_RATE: f64 = 0.4;
@@ -66,6 +66,7 @@ pub async fn run(world: &Arc<World>, round: u64) {
         stop: CancellationToken::new(),
         slow_disks: Arc::default(),
     };
+    // The node that will lose its state, and the snapshot that it gets instead of an empty disk.
     let mut pending_loss = match world.plan.state_loss {
         None => None,
         Some(StateLoss::Wipe) => Some((faults.random_node(), None)),

@@ -49,6 +49,7 @@ impl FrameFilter {
             bytes = next_frames;
             match *next_frames {
                 [] => return kept_bytes,
+                // A redundant reset: its header, then the error code as a 4-byte payload.
                 [0, 0, 4, RST_STREAM, _, _, _, _, _, 0, 0, 0, STREAM_CLOSED, ref rest @ ..] => {
                     bytes = rest
                 }

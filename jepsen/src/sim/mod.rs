@@ -109,14 +109,13 @@ const FLOWS_PAUSE: Duration = Duration::from_millis(300);
 /// timetable lasts up to seven seconds, and delivering its overdue occurrences may take as long
 /// again.
 const FLOWS_TIMEOUT: Duration = Duration::from_secs(30);
-/// The first seed with timetables and workflows. Seeds form blocks of this size, and every third
-/// block runs those workloads.
+/// The first seed with timetables and workflows. The workloads repeat every 384 seeds: 128 seeds
+/// with tasks only, 96 that add timetables and workflows, 32 that add keys, 64 that add jobs, and
+/// 64 more with tasks only.
 pub const FLOWS_SEED: u64 = 128;
-/// The first seed with task keys. They replace timetables and workflows in the last quarter of each
-/// of those blocks.
+/// The first seed with task keys.
 pub const KEYS_SEED: u64 = 2 * FLOWS_SEED - FLOWS_SEED / 4;
-/// The first seed with jobs. They run in the first half of each block that follows a block with
-/// timetables and workflows.
+/// The first seed with jobs.
 pub const JOBS_SEED: u64 = 2 * FLOWS_SEED;
 pub const JOBS_SEED_END: u64 = JOBS_SEED + FLOWS_SEED / 2;
 /// How long the job workload runs before the first fault: long enough for a lease to expire.
@@ -200,7 +199,7 @@ impl Plan {
             JOBS_SEED..JOBS_SEED_END => Some(FlowPlan::Jobs),
             _ => None,
         };
-        let flows = flow_plan.is_some();
+        let has_flows = flow_plan.is_some();
         let five_replicas = seed % 8 == 7;
         let clock_jumps = matches!(seed % 16, 10 | 11 | 15);
         Self {
@@ -212,7 +211,7 @@ impl Plan {
             upgrades: seed % 4 == 2,
             slots: matches!(seed % 8, 0 | 3 | 4 | 7),
             flows: flow_plan,
-            clients: if flows { 1 } else { 4 },
+            clients: if has_flows { 1 } else { 4 },
             // A running node follows a clock jump only gradually. It takes five seconds until its
             // time is far enough off for other nodes to notice.
             fault_duration: Duration::from_secs(if clock_jumps { 10 } else { 6 }),
@@ -222,8 +221,8 @@ impl Plan {
             // These seeds move no replicas. A move can leave a shard with two voters, and one loss
             // would then cost it its quorum.
             state_loss: match seed % 32 {
-                8 if !flows => Some(StateLoss::Wipe),
-                24 if !flows => Some(StateLoss::OldSnapshot),
+                8 if !has_flows => Some(StateLoss::Wipe),
+                24 if !has_flows => Some(StateLoss::OldSnapshot),
                 _ => None,
             },
             mixed_failover: seed >= MIXED_FAILOVER_SEED && seed.is_multiple_of(5),

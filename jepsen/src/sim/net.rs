@@ -234,6 +234,7 @@ impl Net {
         }
         let cut_links: Vec<Link> = self.lock().cut.keys().copied().collect();
         for link in cut_links {
+            // Count all of the link's cuts as one, so that one call heals it.
             self.lock().cut.insert(link, 1);
             self.heal(link);
         }
@@ -243,11 +244,14 @@ impl Net {
     /// after a power loss.
     pub fn crash(&self, node: NodeId, silently: bool) {
         self.lock().listeners.remove(&node);
-        self.end_pipes(|pipe| match silently {
-            _ if pipe.to.0 == node => Some(PipeEnd::Silent),
-            true if pipe.from.0 == node => Some(PipeEnd::Silent),
-            false if pipe.from.0 == node => Some(PipeEnd::Broken),
-            _ => None,
+        let outgoing_end = if silently { PipeEnd::Silent } else { PipeEnd::Broken };
+        self.end_pipes(|pipe| {
+            let (sender, receiver) = pipe.link();
+            if receiver == node {
+                Some(PipeEnd::Silent)
+            } else {
+                (sender == node).then_some(outgoing_end)
+            }
         });
     }
 

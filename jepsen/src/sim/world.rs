@@ -1,5 +1,7 @@
 //! The simulated environment: nodes, network, disks and clocks, and the operations that faults use
 //! to disrupt them.
+//!
+//! A [`Machine`] is what survives a node's restarts, and an [`Incarnation`] is one start of it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -273,7 +275,7 @@ impl World {
         let disk = &self.machine(node).disk;
         let (seed, operations) = {
             let mut rng = self.rng.lock();
-            // Most often between a write and its sync.
+            // How far the disk gets before it stops: most often between a write and its sync.
             (rng.random(), [0, 1, 1, rng.random_range(2..12)][rng.random_range(0..4)])
         };
         // RocksDB may flush at any time, even rows whose entries are not durable on this node.
@@ -314,6 +316,7 @@ impl World {
     /// Selects the older or the newer server release for the node's next start. A downgrade is
     /// ignored once the upgrade is finalized.
     pub fn install(&self, node: NodeId, newer: bool) {
+        // The older release is this build. The newer one also supports a made-up next format.
         let supported = if newer || self.has_upgraded() { Format::NEXT } else { Format::NEWEST };
         self.machine(node).release.lock().supported = supported;
         self.record_fault(
@@ -327,7 +330,7 @@ impl World {
         !self.plan.upgrades || self.machine(node).release.lock().supported == Format::NEXT
     }
 
-    /// Whether the upgrade is finalized, so that nodes may write the newest format.
+    /// Whether the upgrade is finalized, so that nodes may write the newer release's format.
     pub fn has_upgraded(&self) -> bool {
         self.upgraded.load(Ordering::SeqCst)
     }

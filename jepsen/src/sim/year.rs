@@ -137,11 +137,11 @@ fn timetables(zone: &Zone, whole_year: bool) -> Vec<TimetableSpec> {
     };
     let for_transition = |(at_ms, hour, minute): (u64, i64, i64)| {
         let around = |hours: u64| (at_ms - hours * HOUR_MS, at_ms + hours * HOUR_MS);
-        let days =
+        let daily_period =
             if whole_year { (START_MS + HOUR_MS, START_MS + 366 * DAY_MS) } else { around(26) };
         [
-            table(Rule::Daily { hour, minute }, days, false),
-            table(Rule::Daily { hour, minute }, days, true),
+            table(Rule::Daily { hour, minute }, daily_period, false),
+            table(Rule::Daily { hour, minute }, daily_period, true),
             table(Rule::Hourly { minute }, around(if whole_year { 12 } else { 1 }), false),
         ]
     };

@@ -116,6 +116,7 @@ async fn inject_faults(
         tokio::select! {
             () = stop.cancelled() => {}
             _ = restart_ticks.tick() => {
+                // Each pass over the nodes uses one method: first graceful restarts, then kills.
                 let is_graceful = (restarts / restartable).is_multiple_of(2);
                 restart(cluster, 1 + restarts % restartable, is_graceful).await?;
                 restarts += 1;

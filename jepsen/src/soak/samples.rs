@@ -168,7 +168,8 @@ pub(super) fn verdict(samples: &[Sample]) -> Verdict {
     let quarter = samples.len() / 4;
     for node in 0..nodes {
         for Resource { per_process, name, unit, value, factor, slack } in &RESOURCES {
-            if *per_process && node + 1 < nodes {
+            let is_ever_restarted = node + 1 < nodes;
+            if *per_process && is_ever_restarted {
                 continue;
             }
             let median_usage = |range: &[Sample]| {

@@ -269,7 +269,7 @@ impl Workloads {
                 .ok_or_else(|| WorkloadError::Unknown { name: name.clone() })
         });
         let workloads = workloads.collect::<Result<Vec<_>, _>>()?;
-        let (workloads, other_workloads): (Vec<_>, Vec<_>) =
+        let (task_workloads, other_workloads): (Vec<_>, Vec<_>) =
             workloads.into_iter().partition(|workload| is_task_workload(workload));
         let receivers = Receivers::start(target.receiver_host, recorder.clone())
             .await
@@ -285,11 +285,12 @@ impl Workloads {
         let mut rng = StdRng::seed_from_u64(settings.seed);
         let mut processes = JoinSet::new();
         let next_process = Arc::new(AtomicU32::new(0));
-        let count = total_process_count(&workloads);
+        let count = total_process_count(&task_workloads);
+        // With this pause in each process, all of them together reach the configured rate.
         let pause =
             Duration::from_secs(1).mul_f64(f64::from(count) / f64::from(settings.rate.max(1)));
         let mut task_processes = Vec::new();
-        for workload in workloads {
+        for workload in task_workloads {
             let client_id: ClientId = format!("jepsen-{workload}").parse()?;
             put_client(&admin, &client_id, &[]).await?;
             for number in 0..process_count(workload) {

@@ -45,6 +45,7 @@ const RACES: [(u32, &[Action]); 10] = [
 
 #[derive(Clone, Copy)]
 enum Action {
+    /// Sleeps until about a due time.
     NearDue,
     /// Sends these requests concurrently. Each is followed by a get.
     Apply(&'static [Change]),

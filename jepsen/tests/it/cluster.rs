@@ -42,15 +42,15 @@ fn settings() -> ClusterSettings {
     ClusterSettings { nodes: 3, ..ClusterSettings::new(binaries) }
 }
 
-/// Waits until the history has an event for which `matcher` returns a value. `description` names
+/// Waits until the history has an event for which `extract` returns a value. `description` names
 /// that event in the timeout message.
 async fn wait_for_event<T>(
     recorder: &Recorder,
     description: &str,
-    matcher: impl Fn(&EventType) -> Option<T>,
+    extract: impl Fn(&EventType) -> Option<T>,
 ) -> T {
     let found = recorder
-        .wait_until(|history| history.events.iter().rev().find_map(|event| matcher(&event.kind)));
+        .wait_until(|history| history.events.iter().rev().find_map(|event| extract(&event.kind)));
     timeout(TIMEOUT, found)
         .await
         .unwrap_or_else(|_| panic!("timed out after {TIMEOUT:?} waiting until {description}"))
@@ -76,6 +76,7 @@ async fn partitioned_leader_is_replaced() {
     let recorder = recorder();
     let cluster = Cluster::start(settings(), recorder.clone()).await.unwrap();
     let switch = cluster.switch().expect("this test needs root, for network namespaces");
+    // No node has ID 0, so this waits for any leader.
     let (old_leader, old_term) = leader_after(&recorder, 0, 0).await;
     let host = cluster.node_status(old_leader).unwrap().host;
     let other_hosts: Vec<usize> = cluster.node_hosts().filter(|other| *other != host).collect();

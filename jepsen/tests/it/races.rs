@@ -31,6 +31,7 @@ const GAUGES: [&str; 4] = [
 ];
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
+/// Allows an hour of lateness, which in effect disables that check.
 fn verdicts(fixture: &Fixture) -> Vec<Verdict> {
     let limits = Limits { recovery_us: 0, late_us: 3_600_000_000, ..Limits::default() };
     check::all(&fixture.recorder.snapshot(), &limits)

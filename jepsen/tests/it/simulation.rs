@@ -28,7 +28,7 @@ macro_rules! injected_faults {
             #[test]
             #[ignore = "nightly: injected fault, which may need a seed search"]
             fn nightly_fault_is_detected() {
-                first_detection(Fault::$fault, &$checkers, [$recorded].into_iter().chain($seeds));
+                assert_detected(Fault::$fault, &$checkers, [$recorded].into_iter().chain($seeds));
             }
         }
     )+};
@@ -171,6 +171,7 @@ fn nightly_node_that_lost_state_is_rebuilt() {
         let plan = Plan::from_seed(seed);
         assert_eq!(plan.state_loss, Some(loss));
         let outcome = run_and_assert_holds(seed, &plan);
+        // Without replica moves, only a replacement gives a placement row a second epoch.
         let is_replaced = format!("{:?}", outcome.history.events).contains("epoch 2");
         assert!(is_replaced, "seed {seed} should replace a replica");
     }
@@ -314,9 +315,9 @@ fn count(outcome: &Outcome, checker: &str, name: &str) -> u64 {
         .map_or(0, |verdict| verdict.count(name))
 }
 
-/// The first seed on which one of `checkers` reports a violation. Other checkers, the server's own
-/// assertions and a lack of activity do not count.
-fn first_detection(fault: Fault, checkers: &[&str], mut seeds: impl Iterator<Item = u64>) {
+/// Prints the first seed on which one of `checkers` reports a violation, and panics if there is
+/// none. Other checkers, the server's own assertions and a lack of activity do not count.
+fn assert_detected(fault: Fault, checkers: &[&str], mut seeds: impl Iterator<Item = u64>) {
     let is_detected = |seed: &u64| {
         let outcome = run(*seed, &Plan { inject: vec![fault], ..Plan::from_seed(*seed) });
         outcome

@@ -62,7 +62,8 @@ pub(super) struct Ledger<W> {
     used: usize,
     /// Never shrinks, because the usage has counters. Only administrators can create namespaces.
     accounts: BTreeMap<Tenant, Account<W>>,
-    /// The tenants that have waiters. No queue's first waiter fits.
+    /// The tenants that have waiters. Once [`Self::grant_next`] has returned `None`, no queue's
+    /// first waiter fits.
     waiting: BTreeSet<Tenant>,
     /// Counts arrivals in the queues and grants from them.
     sequence: u64,
@@ -81,6 +82,7 @@ struct Account<W> {
 struct Queue<W> {
     /// The sequence number of the queue's last grant, or else of its first arrival.
     turn: u64,
+    /// Each with its ticket and the amount that it wants.
     waiters: VecDeque<(Ticket, usize, W)>,
 }
 
@@ -88,7 +90,9 @@ struct Queue<W> {
 #[derive(Clone, Copy)]
 struct TenantLimits {
     held: usize,
+    /// How much more the tenant may take under the usual rule.
     share: usize,
+    /// How much it may take at once if it holds nothing.
     free: usize,
 }
 
@@ -98,6 +102,7 @@ impl TenantLimits {
         match (self.held, client_held) {
             (0, _) => self.free,
             (_, 0) => self.share,
+            // Apply the same rule again, with the tenant's part as the capacity.
             _ => share(self.held + self.share, self.share, client_held),
         }
     }
@@ -173,7 +178,8 @@ impl<W> Ledger<W> {
 
     fn record_cause(&mut self, tenant: Tenant) {
         let held = self.held_by(tenant);
-        let is_crowded_out = held < self.used - held && 2 * held < self.capacity_for(tenant);
+        let held_by_others = self.used - held;
+        let is_crowded_out = held < held_by_others && 2 * held < self.capacity_for(tenant);
         self.account(tenant).usage.is_crowded_out = is_crowded_out;
     }
 

@@ -131,8 +131,8 @@ impl Budget {
         self.grant_waiting(state);
     }
 
-    /// Limits `amount` to the part of the capacity that is never lent. A larger amount could wait
-    /// for as long as another tenant keeps using the rest.
+    /// Limits `amount` to the eighth of the capacity that is kept for small holders. A larger
+    /// amount could wait for as long as another tenant keeps using the rest.
     pub fn at_most_unlent(&self, amount: usize) -> usize {
         amount.min(self.capacity().div_ceil(PROTECTED_DIVISOR))
     }
@@ -153,7 +153,7 @@ impl Budget {
         self.0.state.lock().ledger.largest_holder()
     }
 
-    /// Fails instead of waiting, which counts as a rejection.
+    /// Fails instead of waiting. A failure counts as a rejection.
     pub fn try_acquire(&self, holder: Holder, amount: usize) -> Result<Permit, Exhausted> {
         let taken = self.0.state.lock().ledger.try_take(holder, amount);
         taken.map(|amount| self.permit(holder, amount)).ok_or_else(|| self.reject(holder))

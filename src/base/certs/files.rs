@@ -104,16 +104,16 @@ pub struct TlsMaterial {
 impl TlsFiles {
     pub fn read(&self) -> Result<TlsMaterial, InvalidFlag> {
         let mut digest = Sha256::new();
-        let mut text = |file: &PemFile| {
+        let mut read_and_hash = |file: &PemFile| {
             let text = file.read()?;
             digest.update(Sha256::digest(&text));
             Ok(text)
         };
-        let chain = self.cert.certificates(&text(&self.cert)?)?;
-        let key = PrivateKeyDer::from_pem_slice(&text(&self.key)?)
+        let chain = self.cert.certificates(&read_and_hash(&self.cert)?)?;
+        let key = PrivateKeyDer::from_pem_slice(&read_and_hash(&self.key)?)
             .map_err(|error| self.key.error(error))?;
         let mut authorities = |file: &Option<PemFile>| match file {
-            Some(file) => file.authorities(&text(file)?),
+            Some(file) => file.authorities(&read_and_hash(file)?),
             None => Ok(RootCertStore::empty()),
         };
         let callers = authorities(&self.callers_ca)?;

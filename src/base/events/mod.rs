@@ -172,7 +172,7 @@ impl Event {
 /// The events of one node.
 pub struct Events {
     ring: Mutex<Ring>,
-    last: watch::Sender<u64>,
+    last_number: watch::Sender<u64>,
 }
 
 #[derive(Default)]
@@ -181,18 +181,22 @@ struct Buffer {
     bytes: usize,
 }
 
+/// The buffers, whose total size is bounded, and the state of the rate limits.
 #[derive(Default)]
 struct Ring {
     /// By [`Event::namespace`].
     buffers: BTreeMap<Option<NamespaceId>, Buffer>,
     bytes: usize,
     bytes_max: usize,
+    /// The earliest time that the next event may have.
     last_ms: InstantMs,
+    /// The sequence number of the latest event.
     number: u64,
     /// The Unix second that the rate limit counters below apply to.
     second: u64,
     emitted_by_namespace: BTreeMap<NamespaceId, u32>,
     emitted_by_owner: BTreeMap<Owner, u32>,
+    /// The counts for the next summary events.
     omitted: BTreeMap<(Audience, EventType), u64>,
     activity: Activity,
 }
@@ -252,7 +256,7 @@ impl Ring {
 impl Default for Events {
     fn default() -> Self {
         let ring = Ring { bytes_max: DEFAULT_BYTES_MAX, ..Ring::default() };
-        Self { ring: Mutex::new(ring), last: watch::Sender::new(0) }
+        Self { ring: Mutex::new(ring), last_number: watch::Sender::new(0) }
     }
 }
 
@@ -293,7 +297,7 @@ impl Events {
         ring.push(now_ms, event_type, EventTarget::Task(audience, Box::new(subject), details));
         let number = ring.number;
         drop(ring);
-        self.last.send_replace(number);
+        self.last_number.send_replace(number);
     }
 
     /// Counts events without recording them individually. Their total is published as a summary
@@ -329,7 +333,7 @@ impl Events {
         ring.push(now_ms, event_type, target);
         let number = ring.number;
         drop(ring);
-        self.last.send_replace(number);
+        self.last_number.send_replace(number);
     }
 
     /// Returns, in order, the events of `namespace` and of the cluster that follow `after` and have
@@ -360,7 +364,7 @@ impl Events {
 
     /// Subscribes to the latest sequence number. Summary events do not trigger a notification.
     pub fn subscribe(&self) -> watch::Receiver<u64> {
-        self.last.subscribe()
+        self.last_number.subscribe()
     }
 }
 

@@ -1,5 +1,5 @@
-//! One authenticated connection. It has one request in flight, which is also how many a broker
-//! processes at a time.
+//! One authenticated connection. It has at most one request in flight, because a broker processes
+//! a connection's requests one at a time anyway.
 
 use std::io;
 use std::time::Duration;
@@ -105,6 +105,7 @@ impl Connection {
         Ok(body)
     }
 
+    /// Checks that the broker supports the API versions in use, and authenticates.
     async fn handshake(&mut self, settings: &Settings, token: Option<&str>) -> io::Result<()> {
         let response = self.call(API_VERSIONS, |_| {}).await;
         let response = response
@@ -216,6 +217,7 @@ impl Connection {
         if api.version >= 1
             && let lifetime_ms @ 1.. = reader.i64()?
         {
+            // Replace the connection after 80% of the session's lifetime.
             self.expires = start.checked_add(Duration::from_millis(lifetime_ms as u64) / 5 * 4);
         }
         Ok(reply)

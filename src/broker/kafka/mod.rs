@@ -63,7 +63,8 @@ struct Producer {
     lookups: Arc<Mutex<Lookups>>,
 }
 
-/// The latest finished lookup of each topic. The channel is open while another is in flight.
+/// The latest finished lookup (metadata request) of each topic. The channel is open only while a
+/// newer lookup is in flight, so waiting for it to close waits for that lookup.
 type Lookups = HashMap<String, watch::Receiver<Option<Lookup>>>;
 
 fn cached_bytes(lookups: &Lookups) -> usize {
@@ -100,7 +101,7 @@ impl Publisher for Producer {
             }
             let message = Arc::new(message);
             let mut topic = self.topic(&message.topic, METADATA_MAX_AGE).await?;
-            let first = match self.send(&mut topic, &message).await {
+            let first_error = match self.send(&mut topic, &message).await {
                 Err(error) if topic.is_stale() && !matches!(error, Rejected(_)) => error,
                 result => return result,
             };
@@ -108,7 +109,7 @@ impl Publisher for Producer {
                 let mut topic = self.topic(&message.topic, LOOKUP_BACKOFF).await?;
                 self.send(&mut topic, &message).await
             };
-            retry.await.map_err(|second| error_to_report(Some(first), second))
+            retry.await.map_err(|error| error_to_report(Some(first_error), error))
         })
     }
 
@@ -187,6 +188,7 @@ impl Producer {
     async fn topic(&self, name: &str, max_age: Duration) -> Result<Arc<Topic>, PublishError> {
         let mut receiver = self.lookup(name, max_age);
         let is_valid = receiver.borrow().as_ref().is_some_and(|lookup| lookup.is_valid(max_age));
+        // Wait until the lookup in flight closes the channel.
         while !is_valid && receiver.changed().await.is_ok() {}
         let lookup = receiver.borrow().clone();
         lookup.ok_or_else(pool::stopped)?.result
@@ -263,6 +265,7 @@ impl Topic {
         Self { leaders, available, next, stale: AtomicBool::new(false), bytes }
     }
 
+    /// Hashes a key as the Java client does. Records without a key go round-robin.
     fn partition(&self, key: Option<&[u8]>) -> usize {
         match key {
             Some(key) => (murmur2(key) & 0x7fff_ffff) as usize % self.leaders.len(),

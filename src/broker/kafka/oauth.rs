@@ -47,7 +47,8 @@ struct Fetched {
 }
 
 impl Fetched {
-    /// A connection is replaced after four fifths of its session, and must get a new token then.
+    /// A token is reused for three quarters of its lifetime. A connection is replaced after four
+    /// fifths of its session, so its successor gets a new token.
     fn is_valid(&self) -> bool {
         self.finished.elapsed() < MIN_CACHE_TIME.max(self.lifetime / 4 * 3)
     }

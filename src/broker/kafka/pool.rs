@@ -1,5 +1,6 @@
 //! One queue and one task per broker address. The task connects on demand, and sends the records
-//! that were queued during its previous request as the next request.
+//! that were queued during its previous request as the next request. The same connection serves
+//! *lookups*, which are requests for a topic's metadata.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Mutex, Weak};
@@ -25,7 +26,7 @@ pub const MAX_CONNECTIONS: usize = 128;
 const MAX_FALLBACK_SERVERS: usize = 8;
 /// How long to wait for one server's metadata before also asking the next.
 const HEDGE_DELAY: Duration = Duration::from_secs(1);
-/// Also the maximum number of records in a request.
+/// The capacity of a broker's queues, and also the maximum number of records in a request.
 const QUEUE_LENGTH: usize = 1024;
 /// A request takes no more records once it has this size.
 const REQUEST_BYTES: usize = 256 << 10;
@@ -133,6 +134,8 @@ impl Pool {
         })
     }
 
+    /// Returns the broker's queues, and starts its task if necessary. At [`MAX_CONNECTIONS`], the
+    /// least recently used idle broker makes room.
     fn broker(&self, address: &Address) -> Result<Arc<Broker>, PublishError> {
         let mut brokers = self.brokers.lock().unwrap();
         match brokers.get_mut(address) {
@@ -203,6 +206,8 @@ struct BrokerTask {
 }
 
 impl BrokerTask {
+    /// Serves lookups and records until the queues close. Drops a connection as soon as the broker
+    /// closes it.
     async fn run(mut self) {
         loop {
             let first = tokio::select! {
@@ -243,7 +248,7 @@ impl BrokerTask {
         Ok(self.connection.insert(connection))
     }
 
-    fn lost(&self, error: &io::Error) -> PublishError {
+    fn connection_lost(&self, error: &io::Error) -> PublishError {
         PublishError::ConnectionLost(format!("{}: {error}", self.address))
     }
 
@@ -276,7 +281,7 @@ impl BrokerTask {
             .await;
         response
             .and_then(|response| protocol::read_metadata(&response, topic))
-            .map_err(|error| self.lost(&error))
+            .map_err(|error| self.connection_lost(&error))
     }
 
     fn fill_request(&mut self, first: (Weak<Record>, Reply<()>)) -> Vec<Pending> {
@@ -302,12 +307,13 @@ impl BrokerTask {
                 self.connect().await?;
                 request.retain(|pending| !pending.reply.is_closed());
             }
+            // Skip a request that is empty, or whose callers have all gone.
             let (Some(connection), false) = (&mut self.connection, request.is_empty()) else {
                 requests.pop();
                 continue;
             };
             let response = send(&self.settings, connection, request).await;
-            let (codes, throttle) = response.map_err(|error| self.lost(&error))?;
+            let (codes, throttle) = response.map_err(|error| self.connection_lost(&error))?;
             let mut rejected: BTreeMap<_, (ErrorCode, Vec<Pending>)> = BTreeMap::new();
             for (pending, code) in requests.pop().into_iter().flatten().zip(codes) {
                 if code.kind() == ErrorKind::BadRecord {

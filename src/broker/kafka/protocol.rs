@@ -172,6 +172,7 @@ pub type Batches<'a> = BTreeMap<&'a str, BTreeMap<i32, Vec<&'a Message>>>;
 #[derive(Clone, Copy)]
 pub struct Encoding {
     pub compression: KafkaCompression,
+    /// Whether an empty body is sent as a null value, which deletes its key from a compacted topic.
     tombstones: bool,
 }
 
@@ -309,6 +310,7 @@ fn headers(message: &Message) -> impl Iterator<Item = (&str, &str)> {
     headers.chain(message.content_type.as_deref().map(|value| ("content-type", value)))
 }
 
+/// An upper bound on the size of the message's record, before compression.
 pub fn max_record_size(message: &Message) -> usize {
     const MAX_VARINT: usize = 5;
     let headers: usize =

@@ -18,6 +18,14 @@ use crate::{BoxError, Connector, Stream};
 const LATENCY: Duration = Duration::from_millis(10);
 const NO_LEADER: i32 = -1;
 const TOKEN_PORT: u16 = 8080;
+const PRODUCE_KEY: i16 = protocol::PRODUCE.key;
+const METADATA_KEY: i16 = protocol::METADATA.key;
+const SASL_HANDSHAKE_KEY: i16 = protocol::SASL_HANDSHAKE.key;
+const API_VERSIONS_KEY: i16 = protocol::API_VERSIONS.key;
+const NOT_LEADER_CODE: i16 = 6;
+const INVALID_RECORD_CODE: i16 = 87;
+/// The position of the record count in a record batch.
+const RECORD_COUNT_OFFSET: usize = 57;
 
 enum Fault {
     Close,
@@ -31,6 +39,7 @@ enum Fault {
 /// The brokers' script and what they have seen. A broker's port is its ID.
 #[derive(Default)]
 struct State {
+    /// The broker that leads each partition.
     leaders: Vec<i32>,
     refused: Vec<u16>,
     unresponsive: Vec<u16>,
@@ -176,7 +185,8 @@ impl State {
     fn respond(&mut self, id: u16, key: i16, mut request: Reader<'_>) -> std::io::Result<Vec<u8>> {
         let mut out = Vec::new();
         match key {
-            0 => {
+            PRODUCE_KEY => {
+                // The transactional ID, acks, timeout and topic count.
                 request.take(12)?;
                 out.put_i32(1);
                 put_string(&mut out, request.string()?);
@@ -187,13 +197,13 @@ impl State {
                     let partition = request.i32()?;
                     let length = request.length()?;
                     let batch = request.take(length)?;
-                    let count = Reader(&batch[57..]).i32()?;
+                    let count = Reader(&batch[RECORD_COUNT_OFFSET..]).i32()?;
                     total += count;
                     out.put_i32(partition);
                     if self.leaders[partition as usize] != i32::from(id) {
-                        out.put_i16(6);
+                        out.put_i16(NOT_LEADER_CODE);
                     } else if batch.windows(7).any(|window| window == b"invalid") {
-                        out.put_i16(87);
+                        out.put_i16(INVALID_RECORD_CODE);
                     } else {
                         out.put_i16(0);
                         self.stored.extend(vec![partition; count as usize]);
@@ -203,13 +213,17 @@ impl State {
                 out.put_i32(self.throttle_ms);
                 self.requests.push(total);
             }
-            3 if request.i32()? == 0 => {}
-            3 => {
+            // A request for no topics gets an empty response.
+            METADATA_KEY if request.i32()? == 0 => {}
+            METADATA_KEY => {
                 self.lookups += 1;
                 out = metadata(request.string()?, &self.leaders);
             }
-            17 => out.put_bytes(0, 6),
-            18 => out = api_versions(&[(0, 3, 12), (3, 0, 12), (17, 0, 1), (36, 0, 2)]),
+            SASL_HANDSHAKE_KEY => out.put_bytes(0, 6),
+            API_VERSIONS_KEY => {
+                out = api_versions(&[(0, 3, 12), (3, 0, 12), (17, 0, 1), (36, 0, 2)])
+            }
+            // SaslAuthenticate.
             _ => {
                 let length = request.length()?;
                 self.sasl_messages.push(String::from_utf8_lossy(request.take(length)?).into());
@@ -221,6 +235,7 @@ impl State {
     }
 }
 
+/// Each API is given as its key, and its lowest and highest version.
 fn api_versions(apis: &[(i16, i16, i16)]) -> Vec<u8> {
     let mut out = vec![0, 0];
     out.put_i32(apis.len() as i32);
@@ -307,6 +322,7 @@ async fn only_keyed_records_need_a_leaderless_partition() {
     cluster.state().stored.sort_unstable();
     assert_eq!(cluster.state().stored, [0, 0, 1, 1, 3, 3, 4, 4, 5, 5, 6, 6]);
 
+    // This key belongs to partition 2.
     let keyed = Message { key: Some("1".into()), ..message("hello") };
     let result = producer.publish(keyed.clone()).await;
     assert!(matches!(result, Err(PublishError::Unavailable(_))), "{result:?}");
@@ -337,6 +353,7 @@ async fn bad_record_does_not_fail_its_batch() {
     );
     results.into_iter().for_each(Result::unwrap);
     let state = cluster.state();
+    // After the record of `connected`, each rejected batch is halved until the bad record is alone.
     assert_eq!(
         (state.stored.len(), &state.requests[..]),
         (32, &[1, 32, 16, 8, 8, 4, 4, 2, 1, 1, 2, 16][..])
@@ -429,6 +446,7 @@ async fn record_follows_failover_of_frozen_leader() {
 #[tokio::test(start_paused = true)]
 async fn frozen_broker_does_not_delay_records_for_others() {
     let (cluster, producer) = connected(&[2, 2, 1, 2, 2, 2, 2]).await;
+    // Key "1" belongs to partition 2 on broker 1, and "é" to partition 4 on broker 2.
     let publish = |key: &str| producer.publish(Message { key: Some(key.into()), ..message("a") });
     publish("é").await.unwrap();
     cluster.state().unresponsive.push(1);

@@ -194,7 +194,8 @@ impl BrokerTransport {
         let used_at = Instant::now();
         {
             let mut publishers = self.publishers.lock();
-            // A library's own socket does not notice that its address is no longer allowed.
+            // Replace the publisher if the allowlists have changed, because a library's own socket
+            // does not notice that its address is no longer allowed.
             if let Some(pooled) =
                 publishers.get_mut(&key).filter(|pooled| pooled.revision == revision)
             {
@@ -255,8 +256,8 @@ impl BrokerTransport {
         }))
     }
 
-    /// Drops the publishers that have been unused for `idle_for` or predate the allowlists, which
-    /// closes their connections.
+    /// Drops the publishers that have been unused for `idle_for` or predate the last change of the
+    /// allowlists, which closes their connections.
     pub fn close_idle(&self, idle_for: impl Fn(NamespaceId) -> Duration) {
         let revision = self.connector.guard.revision();
         self.publishers.lock().retain(|key, pooled| {

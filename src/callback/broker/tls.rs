@@ -33,6 +33,7 @@ pub fn token_config(tls: &BrokerTls, trust: &TrustStore) -> Result<Arc<ClientCon
     }
 }
 
+/// Adds the certificates in `ca` to `roots`, and also pins them as server certificates.
 fn trusting(
     ca: &Secret,
     mut roots: RootCertStore,

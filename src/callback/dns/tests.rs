@@ -17,8 +17,8 @@ const SHOP: Tenant = Tenant::Namespace(NamespaceId(1));
 const OTHER: Tenant = Tenant::Namespace(NamespaceId(2));
 const IP: [u8; 4] = [192, 0, 2, 1];
 
-/// Responds to a query with those of `answer(name)` that have the requested type, or not at all if
-/// it returns `None`. Names end in a dot.
+/// Starts a name server. It responds with those addresses from `answer` that have the requested
+/// type, or not at all if `answer` returns `None`. Names end in a dot.
 pub async fn name_server(
     answer: impl Fn(&str, RecordType) -> Option<Vec<IpAddr>> + Send + 'static,
 ) -> NameServerConfig {
@@ -73,6 +73,7 @@ impl Resolver {
         }
     }
 
+    /// The result of a lookup, as the list of addresses or the error message.
     async fn text(&self, tenant: Tenant, host: &str) -> String {
         match self.lookup(tenant, host).await {
             Ok(addresses) => format!("{addresses:?}"),
@@ -80,6 +81,7 @@ impl Resolver {
         }
     }
 
+    /// The budget's permits that are held, plus its waiters.
     fn held(&self) -> usize {
         self.budget.usage().iter().map(|(_, usage)| usage.held + usage.waiting).sum()
     }

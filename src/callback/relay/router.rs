@@ -61,8 +61,8 @@ const LOG_RATE: Rate = Rate::new(10, Duration::from_secs(10));
 #[derive(Default)]
 pub(crate) struct Route {
     state: Mutex<RouteState>,
-    /// Mirrors `state.reported.is_some()`, so that admission needs no second lock.
-    is_reported: AtomicBool,
+    /// Mirrors `state.confirmed_relay.is_some()`, so that admission needs no second lock.
+    has_confirmed_relay: AtomicBool,
     /// Held during a search.
     search: tokio::sync::Mutex<()>,
 }
@@ -74,7 +74,7 @@ struct RouteState {
     /// The last relay node that got a response from the receiver. Only then does the origin
     /// count as relayed in logs and metrics. It stays set while a replacement relay node is
     /// searched for.
-    reported: Option<u64>,
+    confirmed_relay: Option<u64>,
     /// When an attempt last asked for the relay node.
     relay_used_at: Option<Instant>,
     /// Relay nodes that were found by a search, but then could not send an attempt or did not
@@ -93,14 +93,14 @@ struct RouteState {
 
 impl RouteState {
     fn is_relayed(&self) -> bool {
-        self.relay.is_some() || self.reported.is_some()
+        self.relay.is_some() || self.confirmed_relay.is_some()
     }
 }
 
 impl Route {
     /// The origin's in-flight limit, given its limit for direct delivery.
     pub fn in_flight_max(&self, direct_max: usize) -> usize {
-        if !self.is_reported.load(Ordering::Relaxed) {
+        if !self.has_confirmed_relay.load(Ordering::Relaxed) {
             return direct_max;
         }
         // Direct attempts that are waiting to time out must not hold back the relayed ones.
@@ -332,12 +332,12 @@ impl Router {
     /// Records that the receiver responded to an attempt that `node` relayed.
     fn report_relayed(&self, origin: &Origin, node: u64) {
         let mut state = origin.route.state.lock();
-        if state.relay != Some(node) || state.reported == Some(node) {
+        if state.relay != Some(node) || state.confirmed_relay == Some(node) {
             return;
         }
         state.failed_relays.clear();
-        if state.reported.replace(node).is_none() {
-            origin.route.is_reported.store(true, Ordering::Relaxed);
+        if state.confirmed_relay.replace(node).is_none() {
+            origin.route.has_confirmed_relay.store(true, Ordering::Relaxed);
             self.relay.on_route_changed(origin.namespace, true);
         }
         if self.may_log() {
@@ -354,10 +354,10 @@ impl Router {
     fn stop_relaying(&self, state: &mut RouteState, origin: &Origin, reason: &str) {
         state.relay = None;
         state.failed_relays.clear();
-        if state.reported.take().is_none() {
+        if state.confirmed_relay.take().is_none() {
             return;
         }
-        origin.route.is_reported.store(false, Ordering::Relaxed);
+        origin.route.has_confirmed_relay.store(false, Ordering::Relaxed);
         self.relay.on_route_changed(origin.namespace, false);
         if self.may_log() {
             let namespace_number = origin.namespace.0;

@@ -322,7 +322,8 @@ async fn failure_omits_header_values_that_the_response_quotes() {
 async fn own_headers_cannot_expose_those_of_a_destination() {
     let padding = "p".repeat(1_023);
     let callbacks = loopback_callbacks(settings());
-    // An own value overlaps the credential, or pads the body until the credential is cut short.
+    // The value of the task's own header either overlaps the destination's credential, or pads the
+    // body so that the 16 KiB read limit cuts off the credential's last byte.
     let cut_short = format!("{} token: swordfish", padding.repeat(16));
     for (own_value, body) in [("token: s", "token: swordfish".to_owned()), (&*padding, cut_short)] {
         let (address, _recorded) =
@@ -344,6 +345,8 @@ async fn undecryptable_secret_does_not_open_breaker() {
     let options =
         CallbackOptions { secret: Some(Secret::from_sealed("AAAA")), ..CallbackOptions::default() };
     let target = callback_with(&format!("http://{address}/"), options);
+    // `CircuitOpen` is the class of any attempt that this node could not send. It does not count
+    // against the receiver.
     for _ in 0..=limiter::FAILURES_MAX {
         let result = deliver_once(&callbacks, &target).await;
         assert_failed(result, FailureClass::CircuitOpen, &["webhook secret"]);

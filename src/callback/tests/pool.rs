@@ -69,7 +69,7 @@ async fn every_connection_of_a_burst_is_reused() {
 #[tokio::test(start_paused = true)]
 async fn least_recently_used_connection_is_closed_for_a_new_one() {
     boomerang_testkit::step_paused_clock();
-    // One namespace can use three of them.
+    // The budget keeps two of the five sockets in reserve, so one namespace can use three.
     let callbacks = loopback_callbacks(CallbackSettings { sockets_max: 5, ..settings() });
     let mut receivers = Vec::new();
     for _ in 0..4 {
@@ -177,7 +177,8 @@ async fn receiver_that_allows_no_streams_does_not_keep_memory() {
     tokio::time::timeout(KEEP_ALIVE, released).await.expect("the memory should be released");
 }
 
-/// Makes one handshake for each host and namespace, and returns how many were resumed.
+/// Makes one handshake for each host number and namespace in `visits`, and returns how many were
+/// resumed. `extra_names` enlarges the certificate, and with it the session.
 async fn resumed_handshakes(extra_names: usize, visits: &[(usize, u32)]) -> usize {
     let padding = (0..extra_names).map(|number| format!("padding{number}.hooks.test"));
     let (config, roots) = self_signed_config(padding.chain(["*.hooks.test".to_owned()]).collect());

@@ -1,5 +1,9 @@
 //! Tests of limits, wait queues and circuit breakers: a randomized simulation of
 //! [`OriginLimiter`] on a virtual clock, and tests of the whole crate with real receivers.
+//!
+//! Several tests use a budget with room for 64 attempts. A sixteenth is reserved for administrators
+//! and an eighth for small holders, so one namespace gets 52. One client gets seven eighths of
+//! that, which is 45.
 
 use std::collections::{BTreeMap, HashSet, VecDeque};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -574,11 +578,13 @@ async fn hanging_receiver_leaves_memory_for_other_receivers() {
     };
     let first = fill("udp://h:1");
     let second = fill("udp://h:2");
+    // Each receiver gets about half of what the client has left.
     assert_eq!((first.len(), second.len()), (23, 11));
     assert!(!first[0].is_valid_for(&callback("udp://h:1"), 65 << 20), "the payload has grown");
 
     drop(second);
-    // Every further permit of the second receiver is dropped too.
+    // Every further permit of the second receiver is dropped too. That leaves the first one's
+    // 100 - 23 waiting attempts.
     while notifications.try_recv().is_ok() {}
     assert_eq!(callbacks.counts().waiting, 77);
 }

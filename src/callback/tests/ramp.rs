@@ -26,6 +26,7 @@ fn take_admitted(
 }
 
 /// Uses up the default namespace's tokens, and checks that no attempt waits until then.
+/// An origin starts with a limit of 2, so its 10 attempts take 8 tokens.
 fn use_up_tokens(callbacks: &Callbacks) {
     for number in 0..u64::from(TOKENS_MAX) / 8 {
         assert_eq!(admit(callbacks, &host(1_000 + number), 10).len(), 10, "host {number}");

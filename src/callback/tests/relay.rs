@@ -162,6 +162,7 @@ fn start_by() -> Instant {
     Instant::now() + START_TIMEOUT
 }
 
+/// Returns a leader, its network, and its two peers.
 fn cluster(leader_link: Link, links: [Link; 2]) -> (Callbacks, Arc<FakeNetwork>, Arc<FakePeers>) {
     let network = FakeNetwork::new(leader_link);
     let leader = callbacks_on(&network);
@@ -303,6 +304,7 @@ async fn relay_that_cannot_connect_is_replaced_within_the_attempt() {
 async fn leader_without_lease_does_not_relay() {
     let (leader, _, peers) = cluster(Link::Refusing, [Link::Up; 2]);
     peers.lease_lost.store(true, Ordering::Relaxed);
+    // `CircuitOpen` is the class of any attempt that this node did not send.
     assert_failed(send(&leader).await, FailureClass::CircuitOpen, &["lost its lease"]);
     assert_eq!(peers.delivered(), [0; 2]);
 }
@@ -321,7 +323,8 @@ async fn relay_rejects_late_requests_and_jobs_and_never_relays_again() {
 
 #[tokio::test(start_paused = true)]
 async fn one_namespace_cannot_use_up_the_relay() {
-    // The default budget has about 40 MiB.
+    // Many small attempts, or one large one, use up a namespace's share of the default budget,
+    // which has about 40 MiB.
     for (count, payload_bytes) in [(1_000, 0), (1, 20 << 20)] {
         let network = FakeNetwork::new(Link::Dropping);
         let relay = callbacks_on(&network);
@@ -418,14 +421,14 @@ async fn blocked_address_bad_certificate_and_redirect_are_not_relayed() {
 async fn relay_applies_its_own_address_guard() {
     let address = silent_server().await;
     let guard = AddressGuard::new(Vec::new(), Arc::new(()));
-    let open = loopback_callbacks(settings());
-    let closed = Callbacks::new(settings(), guard, Arc::default(), &Budgets::default(), None);
+    let allowing = loopback_callbacks(settings());
+    let blocking = Callbacks::new(settings(), guard, Arc::default(), &Budgets::default(), None);
     for scheme in ["tcp", "grpc", "http", "udp"] {
         let attempt = relayed_attempt(&format!("{scheme}://{address}"));
         let target = ProbeTarget::new(&attempt.delivery.policy.callback);
-        assert!(open.probe_for_peer(attempt.namespace, &target).await, "{target:?}");
-        assert!(!closed.probe_for_peer(attempt.namespace, &target).await, "{target:?}");
-        let result = closed.send_for_peer(&attempt, Instant::now() + TIMEOUT).await;
+        assert!(allowing.probe_for_peer(attempt.namespace, &target).await, "{target:?}");
+        assert!(!blocking.probe_for_peer(attempt.namespace, &target).await, "{target:?}");
+        let result = blocking.send_for_peer(&attempt, Instant::now() + TIMEOUT).await;
         let RelayResult::Finished(Outcome::Failed(failure)) = result else {
             panic!("{scheme}: {result:?}")
         };

@@ -179,12 +179,14 @@ async fn silent_pipelined_connection_is_retired() {
     let target = receiver({
         let request_count = request_count.clone();
         move |connection| match (connection, request_count.fetch_add(1, Ordering::Relaxed)) {
+            // The first connection responds once, which enables pipelining, and then goes silent.
             (0, 1..) => ReceiverAction::Ignore,
             _ => ReceiverAction::Respond(Status::Ok, ""),
         }
     })
     .await;
     deliver_once(&callbacks, &target).await.unwrap();
+    // Just over the second of silence after which a connection is retired.
     let short_timeout = CallbackOptions { timeout_ms: Some(1_100), ..CallbackOptions::default() };
     assert_failed(
         deliver_once(&callbacks, &target.clone().with_options(short_timeout).unwrap()).await,

@@ -85,7 +85,7 @@ impl EtcdControl {
         self.health.lock().is_watching
     }
 
-    /// Why this node has no controller, unless that has lasted no longer than a failover.
+    /// Why this node has no controller. A gap as short as a normal failover is not reported.
     pub fn controller_problem(&self) -> Option<String> {
         if let Some(reason) = self.rejection() {
             return Some(format!("this node cannot register, because {reason}"));

@@ -1,5 +1,6 @@
 //! The placement controller. The one node that holds the etcd key `controller` runs the planner and
-//! writes the resulting rows.
+//! writes the resulting rows. A *row* ([`PlacementRow`]) lists the replicas that one group should
+//! have.
 //!
 //! The controller keeps no state of its own, so a successor continues by reading the same keys and
 //! polling the same nodes. Every write is a transaction that checks that this node still holds the
@@ -174,8 +175,9 @@ impl Controller {
         client.commit([absent(key)], [write]).await
     }
 
-    /// Runs the planner once and writes the changed rows. Returns true while changes are in
-    /// progress.
+    /// Writes the rows that are missing or, if there are none, those that the planner changes.
+    /// Returns true while changes are in progress. `revision` is the controller key's creation
+    /// revision, on which every write is conditional.
     async fn reconcile(
         &self,
         client: &mut EtcdClient,
@@ -191,7 +193,9 @@ impl Controller {
             return Ok(true);
         }
         let slot_map = self.slots.slot_map();
-        let new_rows = match table.len() <= usize::from(slot_map.shards) {
+        // A complete table has one row per shard, plus one for the system shard.
+        let has_missing_rows = table.len() <= usize::from(slot_map.shards);
+        let new_rows = match has_missing_rows {
             true => self.missing_rows(&table, view, &nodes, replicas),
             false => Ok(PlacementTable::new()),
         };
@@ -253,10 +257,10 @@ impl Controller {
         };
         let rows: Vec<(GroupId, PlacementRow)> = rows.into_iter().collect();
         for rows in rows.chunks(ROWS_PER_TXN_MAX) {
-            let written = self.write(client, view, revision, rows).await;
-            if !written.inspect_err(
+            let is_written = self.write(client, view, revision, rows).await.inspect_err(
                 |error| tracing::warn!(%error, "cannot write placement to etcd, retrying"),
-            )? {
+            )?;
+            if !is_written {
                 tracing::debug!("placement write conflict: a row or the controller changed");
                 break;
             }
@@ -438,6 +442,7 @@ fn check_cluster_is_new(statuses: &[NodeStatus]) -> Result<(), NotReady> {
                     "waiting for nodes of an existing cluster to make contact".into(),
                 ));
             }
+            // No member of an existing cluster has polled this node.
             Some(0) => {}
             Some(node) => {
                 return Err(NotReady(format!("node {node} belongs to an existing cluster")));

@@ -170,7 +170,8 @@ fn keys_changed_error() -> EtcdError {
 }
 
 impl Registrant {
-    /// Whatever is written to etcd, it does not stop a node that its own cluster still accepts.
+    /// Whether `error` stops the node. Unless its store was removed, a node that has registered
+    /// before keeps running while its peers accept it, whatever is written to etcd.
     fn must_stop(&self, error: &EtcdError, has_registered: bool) -> bool {
         let is_accepted = self.cluster.is_accepted();
         match error {
@@ -206,7 +207,7 @@ impl Registrant {
     async fn register(&self, last_lease: Option<i64>) -> Result<(EtcdClient, i64), EtcdError> {
         let node_id = self.local_node.node_id;
         let keys = &self.link.keys;
-        let is_first = last_lease.is_none();
+        let is_first_registration = last_lease.is_none();
         let mut client = self.link.connect().await?;
         let mut cluster_row = client.read::<ClusterRow>(keys.cluster_id()).await?;
         let etcd_id = cluster_row.as_ref().map(|row| row.value.id);
@@ -218,7 +219,7 @@ impl Registrant {
             self.cluster.removed_stores().add(&[store_id]);
         }
         self.cluster.removed_stores().check(store_id).await?;
-        if is_first && !self.stored.is_empty() {
+        if is_first_registration && !self.stored.is_empty() {
             self.check_replicas_belong(&mut client).await?;
         }
         match (self.cluster.id(), &cluster_row) {
@@ -227,7 +228,7 @@ impl Registrant {
             _ => {}
         }
         self.check_config(&mut client).await?;
-        let mut conditions = self.check_node_id(&mut client, is_first).await?;
+        let mut conditions = self.check_node_id(&mut client, is_first_registration).await?;
         conditions.push(as_read(keys.cluster_id(), cluster_row.as_ref()));
         if let Some(id) = etcd_id.filter(|_| self.cluster.id().is_none()) {
             identity::join(&self.cluster, &self.data_dir, id).await?;
@@ -253,8 +254,9 @@ impl Registrant {
         client: &mut EtcdClient,
         id: ClusterId,
     ) -> Result<Versioned<ClusterRow>, EtcdError> {
-        // Otherwise one node with a wrong volume could lock all the others out. The last survivor
-        // of a cluster has no peer to confirm its ID, so it writes the ID after a timeout.
+        // A peer must confirm the ID first, or one node with a wrong volume could lock all the
+        // others out. The last survivor of a cluster has no such peer, so it writes the ID after a
+        // timeout.
         let is_unopposed =
             self.cluster.uptime() >= TAKEOVER_TIMEOUT && self.cluster.foreign_peers().is_empty();
         if !self.cluster.is_alone() && !self.cluster.has_member(id) && !is_unopposed {
@@ -290,7 +292,8 @@ impl Registrant {
             return Ok(());
         }
         self.poll_known_nodes(client).await?;
-        // Such a rejection also comes from a member. `check_node_id` reports it.
+        // A response that the node ID is in use also comes from a member. `check_node_id` reports
+        // it.
         if self.cluster.has_member(row.id) || self.cluster.is_node_id_in_use() {
             return Ok(());
         }
@@ -351,7 +354,7 @@ impl Registrant {
     async fn check_node_id(
         &self,
         client: &mut EtcdClient,
-        is_first: bool,
+        is_first_registration: bool,
     ) -> Result<Vec<Compare>, EtcdError> {
         let node_id = self.local_node.node_id;
         let keys = &self.link.keys;
@@ -360,7 +363,10 @@ impl Registrant {
             let binding = client.read::<IdRow>(keys.id(node_id)).await?;
             let running = client.read::<NodeInfo>(keys.node(node_id)).await?;
             let is_ours = binding.as_ref().is_some_and(|row| row.value.dir_id == self.dir_id);
-            if binding.is_some() && !is_ours && !self.may_take_over(client, is_first).await? {
+            if binding.is_some()
+                && !is_ours
+                && !self.may_take_over(client, is_first_registration).await?
+            {
                 return Err(EtcdError::NodeIdTaken(node_id));
             }
             // A lease with this node's own address is left over from before a restart.
@@ -400,11 +406,11 @@ impl Registrant {
     async fn may_take_over(
         &self,
         client: &mut EtcdClient,
-        is_first: bool,
+        is_first_registration: bool,
     ) -> Result<bool, EtcdError> {
         let node_id = self.local_node.node_id;
         let rows = self.read_rows(client).await?;
-        if !is_first {
+        if !is_first_registration {
             let table = self.cluster.table();
             let stored = self.cluster.groups().stored_replicas();
             return Ok(has_current_replica(node_id, &stored, &table, &rows));
@@ -474,9 +480,9 @@ pub async fn wait_for_lease(registration: &mut watch::Receiver<Registration>) ->
 pub async fn wait_for_result(
     registration: &mut watch::Receiver<Registration>,
 ) -> Result<(), EtcdError> {
-    let is_open =
+    let is_undecided =
         |state: &Registration| matches!(state, Registration::Pending | Registration::TakingOver);
-    let result = registration.wait_for(|state| !is_open(state)).await;
+    let result = registration.wait_for(|state| !is_undecided(state)).await;
     match result.map(|state| state.clone()) {
         Ok(Registration::Rejected(error)) => Err(error),
         _ => Ok(()),

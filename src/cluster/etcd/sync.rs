@@ -75,7 +75,8 @@ pub(crate) async fn watch_all(
     }
 }
 
-/// `lost_at` is when the previous watch ended.
+/// Reads all keys, then applies their changes until the watch fails or ends. `lost_at` is when the
+/// previous watch ended.
 async fn watch_once(
     link: &EtcdConnector,
     views: &watch::Sender<Arc<View>>,
@@ -86,8 +87,8 @@ async fn watch_once(
 ) -> Result<(), EtcdError> {
     let mut client = link.connect().await?;
     let mut view = client.view(link.keys.prefix()).await?;
-    // After an outage, count unregistered nodes as down only from now, because they may have been
-    // up in the meantime. A switch to another etcd member must not restart `--node-grace`.
+    // After a mere switch to another etcd member, keep the times at which nodes went down, so that
+    // `--node-grace` does not restart. After an outage, those nodes may have been up meanwhile.
     if lost_at.elapsed() < FAILOVER_GRACE {
         view.down.clone_from(&views.borrow().down);
     }
@@ -155,7 +156,8 @@ impl CachedPlacement {
         for (group, row) in view.table() {
             match self.table.get(&group) {
                 Some(cached)
-                    if cached.epoch > row.epoch || cached.epoch == row.epoch && *cached != row =>
+                    if cached.epoch > row.epoch
+                        || (cached.epoch == row.epoch && *cached != row) =>
                 {
                     tracing::error!(shard = %group, cached_epoch = cached.epoch, etcd_epoch = row.epoch, "ignoring stale or conflicting placement row in etcd");
                 }

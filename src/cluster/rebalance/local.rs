@@ -160,11 +160,8 @@ impl LocalMigrator {
         let page = scan_result.expect("a scan does not panic")?;
         // If the replica was removed during the scan, the scan may have missed rows, so its result
         // must not be returned.
-        if self.require_leader(group)?.1 == term {
-            Ok(page)
-        } else {
-            Err(ProposeError::NotLeader { group }.into())
-        }
+        let (_, current_term) = self.require_leader(group)?;
+        if current_term == term { Ok(page) } else { Err(ProposeError::NotLeader { group }.into()) }
     }
 }
 
@@ -180,6 +177,8 @@ fn scan_ranges(group: GroupId, slots: &SlotSet) -> Vec<(Key, Key)> {
     iter::once((first, payloads)).chain(slot_payloads).chain([(payloads_end, end)]).collect()
 }
 
+/// Reads the next rows of `slots` after the key `after`, which is empty for the first page. That
+/// key and the returned ones omit the group prefix.
 fn read_page(
     store: &Store,
     group: GroupId,

@@ -117,8 +117,8 @@ async fn advance(migrator: &ClusterMigrator) -> Result<bool, RequestError> {
             record(MapPhase::End(row.last_migration)).await?;
         }
         None => {
-            let slots = row.slots()?;
-            let Some(next) = slots.next_move(row.shards) else { return Ok(false) };
+            let slot_map = row.slots()?;
+            let Some(next) = slot_map.next_move(row.shards) else { return Ok(false) };
             let slots: SlotSet = next.slots.iter().take(SLOTS_PER_MIGRATION).collect();
             let slot_move = SlotMove { slots, ..next };
             // Check first that the target shard accepts writes. Once the source shard releases the

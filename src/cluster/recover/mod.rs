@@ -49,7 +49,7 @@ use crate::etcd::client::{EtcdClient, EtcdConnector, put, unchanged};
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The nodes are surveyed for at least this long, so that one that is restarting is not removed.
 const SURVEY_TIME_MIN: Duration = Duration::from_secs(3);
-/// How long to wait for the cause of a refusal to pass. It is longer than it takes for the etcd
+/// How long to retry after a temporary refusal to plan. It is longer than it takes for the etcd
 /// lease of a killed node to expire, and for a node to register in an emptied etcd.
 const SURVEY_TIME_MAX: Duration = Duration::from_secs(15);
 /// Time limit for one instruction on one node, and for the leaders to appear. A survey decodes up
@@ -123,7 +123,8 @@ impl Coordinator {
             for (node, address) in survey.nodes.values().flat_map(|found| &found.addresses) {
                 addresses.entry(*node).or_insert_with(|| address.clone());
             }
-            if started.elapsed() >= SURVEY_TIME_MIN && addresses.len() == asked_count {
+            let has_asked_all = addresses.len() == asked_count;
+            if started.elapsed() >= SURVEY_TIME_MIN && has_asked_all {
                 match make_plan(&survey) {
                     Err(refusal) if refusal.may_pass() && started.elapsed() < SURVEY_TIME_MAX => {
                         if logged_refusal.as_ref() != Some(&refusal) {

@@ -1,4 +1,8 @@
 //! The recovery planner: a pure function from a survey of the nodes to a [`Plan`].
+//!
+//! The nodes that respond are the *survivors*, and all others are removed. A group that still has a
+//! quorum is *kept*. Any other group is *rebuilt* from the one replica that has the writes of all
+//! the others. If there is no such replica, the operator chooses one with `--keep-node`.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -266,6 +270,7 @@ pub(super) fn make_plan(survey: &Survey) -> Result<Plan, Refusal> {
         return Err(Refusal::ChoiceNeeded(plan.conflicts));
     }
     plan.add_slot_repairs(&slot_map, &owned).map_err(Refusal::SlotConflict)?;
+    // Find the survivors that have lost their replica of a rebuilt group.
     for (group, row) in nodes.values().flat_map(|node| &node.table).chain(&survey.table) {
         let lacks_replica = |node_id: &u64| {
             nodes.get(node_id).is_some_and(|node| !node.replicas.contains_key(group))
@@ -317,8 +322,8 @@ fn source_of(replica: &ReplicaSurvey) -> Source {
     }
 }
 
-/// The replicas that have data. A rollback makes the term of a log meaningless, and lets entries be
-/// committed that the replica does not know to be, so `after_rollback` counts every write.
+/// The replicas that have data. Normally only their committed writes are compared. After a rollback
+/// to an older state, a replica may not know which of its entries are committed, so all count.
 fn candidates(replicas: &Replicas<'_>, after_rollback: bool) -> Vec<Candidate> {
     let candidate = |(&node_id, replica): (&u64, &&ReplicaSurvey)| {
         let until = if after_rollback { replica.history.last } else { replica.committed };
@@ -364,7 +369,8 @@ impl Plan {
         let load = |node_id: u64| {
             (self.rebuilt.values().filter(|rebuild| rebuild.node_id == node_id).count(), node_id)
         };
-        // An interrupted recovery leaves all replicas lost.
+        // A mix of running and lost replicas indicates a rollback. If none is running, the cause
+        // may be an interrupted recovery instead.
         let running = all().filter(|(_, replica)| replica.is_running).count();
         let after_rollback = is_forked || (1..replicas.len()).contains(&running);
         let candidates = candidates(replicas, after_rollback);
@@ -379,7 +385,7 @@ impl Plan {
             },
         );
         let chosen = keep_nodes.iter().find_map(|keep| with_data().find(|(id, _)| id == keep));
-        // Without a choice, `make_plan` refuses.
+        // The last fallback is only a placeholder: `make_plan` then returns `ChoiceNeeded`.
         let best = complete.or(chosen).or_else(|| with_data().next());
         let least_loaded = || self.survivors.iter().copied().min_by_key(|node_id| load(*node_id));
         let node_id = best.map(|(node_id, _)| node_id).or_else(least_loaded)?;
@@ -432,6 +438,7 @@ impl Plan {
         for (&group, row) in owned {
             let Some(shard) = group.shard() else { continue };
             let mut expected = slots.owned_by(shard);
+            // The repair must not use a migration number that the pending migration still needs.
             let mut number = latest;
             if let Some(SlotMove { slots: moving, from, to }) = pending.map(|row| &row.slot_move) {
                 if shard == *from && (has_finished(*from) || has_finished(*to)) {
@@ -456,6 +463,7 @@ impl Plan {
             }
             // An unfinished import leaves tasks without some of their rows.
             let is_partial = !acquire.is_empty() && row.last_import > row.last_migration;
+            // Each phase needs a migration number above the shard's last one.
             match self.rebuilt.get_mut(&group) {
                 Some(rebuild) if !is_partial && row.last_migration + phases <= number => {
                     rebuild.slot_repair = Some(SlotRepair { release, acquire, number });

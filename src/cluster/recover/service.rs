@@ -108,7 +108,8 @@ impl RecoveryService {
     async fn stop(&self, ids: &BTreeSet<GroupId>, removed_stores: &[u64]) -> Result<(), Status> {
         let cluster = &self.cluster;
         let groups = self.cluster.groups();
-        // Followers cannot tell, because a leader without a quorum keeps sending heartbeats.
+        // Only a leader can tell that a group has a quorum again. Its followers cannot, because a
+        // leader without a quorum keeps sending heartbeats.
         for group in groups.all() {
             if ids.contains(&group.id) && group.leads(Duration::ZERO).is_some() {
                 let reason = format!("shard {} has a quorum again", group.id);

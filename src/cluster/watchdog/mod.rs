@@ -197,7 +197,7 @@ pub(crate) async fn run(cluster: Cluster, writer: Writer, metrics: Arc<Metrics>)
     let mut tracker = StallTracker::default();
     let mut since_sync = ProgressTimer::default();
     let mut sampled_at = Instant::now();
-    let mut was_responding = false;
+    let mut was_any_blocked = false;
     let failover = cluster.network().failover_timeout();
     let fast_polling = failover.extend(FAST_POLLING.start)..failover.extend(FAST_POLLING.end);
     let mut ticks = tokio::time::interval(SAMPLE_INTERVAL);
@@ -211,24 +211,25 @@ pub(crate) async fn run(cluster: Cluster, writer: Writer, metrics: Arc<Metrics>)
         let stall = tracker.update(sample.cause(failover.extend(STALL_TIMEOUT)), elapsed);
 
         let peers = cluster.recent_statuses();
-        let is_responding = stall.is_some()
+        let is_any_blocked = stall.is_some()
             || peers.values().any(|peer| is_blocked_for(&peer.status, SUSPECT_TIMEOUT));
-        if (is_responding || was_responding) && !Fault::IgnoreStall.is_on() {
+        if (is_any_blocked || was_any_blocked) && !Fault::IgnoreStall.is_on() {
             for group in cluster.groups().all() {
-                group.set_stall_response(match is_responding {
+                group.set_stall_response(match is_any_blocked {
                     true => stall_response(&group, stall, &peers),
                     false => StallResponse::Normal,
                 });
             }
         }
-        was_responding = is_responding;
+        was_any_blocked = is_any_blocked;
         cluster.set_progress(NodeProgress { stall, blocked: sample.blocked() });
         if fast_polling.contains(&sample.blocked()) {
             cluster.poll_now();
         }
-        // Peers rely on this node's status even while it is idle. A write to a full disk would stop
-        // the node.
-        if since_sync.sample(Some(writer.counts().0), elapsed) >= PROBE_INTERVAL
+        // Probe an idle disk, because peers rely on this node's status. Do not probe a full one,
+        // because a failed write would stop the node.
+        let sync_count = writer.counts().0;
+        if since_sync.sample(Some(sync_count), elapsed) >= PROBE_INTERVAL
             && writer.pending_sync().is_none()
             && !cluster.is_alone()
             && cluster.groups().has_disk_space()

@@ -430,7 +430,8 @@ async fn stalled_node_keeps_leading_without_a_healthy_quorum() {
     assert!(leader.cluster().progress().is_stuck() && leader.leads(SHARD));
     drop(read);
     sleep(SECOND / 2).await;
-    // With a healthy quorum, a node that is recovering would still keep the shard.
+    // Pretend that node 3 is healthy again. The node is now recovering, so it keeps the shard even
+    // with a healthy quorum.
     let group = leader.parts.groups.get(SHARD).unwrap();
     let mut peers = leader.cluster().recent_statuses();
     Arc::make_mut(&mut peers.get_mut(&3).unwrap().status).stopping = false;

@@ -1,5 +1,5 @@
 //! A shard for one term in which this node leads it: the moves of its tasks between [`Timers`],
-//! [`Attempts`] and holds.
+//! [`Attempts`] and holds. The [parent module](super) explains the parts.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -42,6 +42,8 @@ const TIMERS_PER_WAITING_TASK: usize = 2;
 /// How far a wheel may fall behind in moving timers down to its lower levels. Beyond this lag, the
 /// driver advances the wheel even though no task is due.
 const WHEEL_LAG_MS_MAX: u64 = 60_000;
+/// A wake time that has always passed.
+const IMMEDIATELY: InstantMs = 0;
 
 /// A message to a shard's dispatcher.
 #[derive(Debug)]
@@ -227,7 +229,8 @@ impl LedShard {
                 self.timers.insert_stored(due_ms, timer);
             }
         }
-        match rows.last().filter(|_| rows.len() == refill.rows_max) {
+        let may_have_more = rows.len() == refill.rows_max;
+        match rows.last().filter(|_| may_have_more) {
             Some((due_ms, last)) => self.overflow.skip(refill.namespace, (*due_ms, Some(last.id))),
             // The other skipped tasks are due late enough for the window loader.
             None => self.timers.end_window_at(refill.from.max(refill.until)),
@@ -309,7 +312,7 @@ impl LedShard {
     /// Lets the next driver iteration propose a higher watermark again.
     pub fn retry_watermark(&mut self) {
         self.watermark.is_raising = false;
-        self.totals.wakeup.wake_at(0);
+        self.totals.wakeup.wake_at(IMMEDIATELY);
     }
 
     /// Records that the dispatcher has processed `count` due tasks. Returns since when it has had
@@ -318,7 +321,7 @@ impl LedShard {
         self.dispatcher_backlog -= count;
         self.totals.activity.backlog.fetch_sub(count, Ordering::Relaxed);
         if count > 0 && !self.timers.fair_queue.is_empty() && !self.timers.is_throttled {
-            self.totals.wakeup.wake_at(0);
+            self.totals.wakeup.wake_at(IMMEDIATELY);
         }
         self.backlog_since_ms.take()
     }
@@ -463,18 +466,18 @@ impl LedShard {
         }
     }
 
-    /// Follows an applied entry.
+    /// Updates the timers and attempts from the effects of applied entries.
     pub(super) fn apply(&mut self, meta: &ShardMetaRow, effects: &[Effect]) {
         let mut wake_ms = InstantMs::MAX;
         if self.is_paused() && !meta.is_paused() {
             self.totals.paused.fetch_sub(1, Ordering::Relaxed);
-            wake_ms = 0;
+            wake_ms = IMMEDIATELY;
         } else if !self.is_paused() && meta.is_paused() {
             self.totals.paused.fetch_add(1, Ordering::Relaxed);
         }
         self.restore = meta.restore;
         if self.watermark.update(meta.watermark_ms, effects.contains(&Effect::ClockRewound)) {
-            wake_ms = 0;
+            wake_ms = IMMEDIATELY;
         }
         for effect in effects {
             match *effect {
@@ -482,6 +485,7 @@ impl LedShard {
                     let owned = OwnedSlots { slots: slots.clone(), fence_base };
                     self.change_slots(owned, watermark_ms, meta);
                 }
+                // The attempt in flight continues, and settling it sets the next timer.
                 Effect::Rescheduled { id, .. } if self.attempts.sent(id).is_some() => {
                     self.attempts.waiting_on_order.remove(&id);
                 }

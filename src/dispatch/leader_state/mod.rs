@@ -26,6 +26,10 @@
 //! dispatcher has received but not started return to the wheel, and in-flight attempts remain
 //! tracked. Keeping the state is safe, because no entry from another leader can be applied without
 //! ending the term.
+//!
+//! Two other things stop dispatch. A *suspended namespace* gets no deliveries in any shard.
+//! Delivery is *paused* after a restore, and while the node does not trust its clock (a *held*
+//! clock).
 
 mod attempts;
 mod led_shard;
@@ -144,6 +148,7 @@ impl LeaderState {
     fn reload_suspensions(&self) {
         match self.suspensions.reload(&self.store) {
             Ok(false) => {}
+            // A namespace was resumed.
             Ok(true) => {
                 for shard in self.shards() {
                     if let Some(led) = &mut shard.lock().leading {
@@ -272,6 +277,7 @@ impl LeaderState {
         let (led, messages) = LedShard::new(term, &self.totals, &meta, owned, inherited, now_ms);
         let signals = led.timers.signals.clone();
         shard.start_term(led);
+        // Free the previous term's state outside the lock.
         drop(shard);
         drop(previous);
         Ok((messages, signals))
@@ -362,7 +368,7 @@ impl LeaderState {
         }
         let _running = activity.driver.begin();
         wakeup.begin_scan();
-        // After the release, the window loader or the resume wakes the driver.
+        // When the clock is trusted again, the window loader or the resume wakes the driver.
         if self.clock.as_held().is_some() {
             return DriverAction::Sleep;
         }

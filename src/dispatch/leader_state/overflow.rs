@@ -51,6 +51,7 @@ impl Overflow {
     /// The usage that a namespace may have while the shard is over `limit`. The large namespaces
     /// divide half of the limit. The others fit in the other half.
     fn share(&self, usage: &Usage, limit: usize) -> usize {
+        // A namespace is large if it has more than an equal part of half the limit.
         let large = usage.values().filter(|used| **used > limit / 2 / usage.len()).count();
         limit / 2 / large.max(self.skipped.len()).max(1)
     }

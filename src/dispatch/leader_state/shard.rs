@@ -18,7 +18,8 @@ pub(super) struct Shard {
     /// The shard's slots after the last applied change of ownership. `None` if no such change was
     /// applied since startup, or since a snapshot replaced the state.
     pub owned: Option<OwnedSlots>,
-    /// Sent by another node, or by this node in an earlier term.
+    /// Attempts that an earlier leader recorded as in flight, and whose outcomes are not applied
+    /// yet. That leader may be this node, in an earlier term.
     pub awaited: AwaitedAttempts,
     /// Empty while `leading` has the holds. See [`Self::held`].
     held: HeldTasks,
@@ -69,7 +70,7 @@ impl Shard {
         Some(led)
     }
 
-    /// Follows an applied entry.
+    /// Updates this state from the metadata and effects that applying entries produced.
     pub fn apply(&mut self, meta: &ShardMetaRow, effects: &[Effect]) {
         if let (Some(before), Some(_)) = (&self.meta, &self.leading) {
             self.missed += meta.missed.saturating_sub(before.missed);

@@ -1,6 +1,9 @@
 //! Divides each destination's limits among the nodes. The coordinator runs on the system shard's
 //! leader, and its state lasts for one term. It has no I/O: the caller passes in the time.
 //!
+//! Each node regularly requests *tokens*, which each start one attempt under a rate limit, and
+//! *permits*, which each allow one attempt in flight under a concurrency limit.
+//!
 //! **Rate.** Tokens accrue evenly, and at most [`BURST`] worth of them is saved up. They expire
 //! after [`TOKEN_LIFETIME`], so any 10 s contain at most 10.8 s worth of attempts, plus one. A new
 //! coordinator assumes that its predecessor granted a token just before the term began, which
@@ -61,6 +64,7 @@ pub struct Coordinator {
     accounts: BTreeMap<DestinationId, Account>,
 }
 
+/// The state of one destination.
 #[derive(Default)]
 struct Account {
     /// When the last granted token accrued, in nanoseconds. Negative for an earlier term.
@@ -111,12 +115,13 @@ impl Coordinator {
         sequence: u64,
         claims: &[Claim],
     ) -> Option<Vec<Grant>> {
-        // A node whose clock was set back while it was down restarts with lower sequence numbers.
-        if self
+        // The latest sequence number counts only for a while, because a node whose clock was set
+        // back while it was down restarts with lower ones.
+        let is_overtaken = self
             .requests
             .get(&node_id)
-            .is_some_and(|(latest, at)| sequence <= *latest && now < *at + PERMIT_LIFETIME)
-        {
+            .is_some_and(|(latest, at)| sequence <= *latest && now < *at + PERMIT_LIFETIME);
+        if is_overtaken {
             return None;
         }
         self.requests.insert(node_id, (sequence, now));
@@ -124,6 +129,7 @@ impl Coordinator {
             || nodes.iter().all(|node| self.requests.contains_key(node));
         let claimed: BTreeSet<&DestinationId> =
             claims.iter().map(|claim| &claim.destination).collect();
+        // Drop the shares that were given up or have expired, and then the idle accounts.
         self.accounts.retain(|destination, account| {
             let hold_time = account.hold_time();
             account.queue.retain(|share| match share.node_id == node_id {
@@ -210,6 +216,7 @@ impl Account {
 
     /// Records a node's demand, and returns the node's position in the queue.
     fn enqueue(&mut self, now: Duration, node_id: u64, demand: Demand) -> usize {
+        // If the node's turn is over, remove it, so that it rejoins at the back.
         self.queue.retain(|share| {
             share.node_id != node_id || share.served_at.is_none_or(|at| now < at + TURN)
         });
@@ -239,6 +246,7 @@ impl Account {
             let level = left / nodes;
             let remainder = left % nodes;
             if smallest > level {
+                // The remainder goes to the first nodes in the queue that need more than `level`.
                 let ahead = needs[..position].iter().filter(|need| **need > level).count();
                 return needs[position].min(level + u32::from(ahead < remainder as usize));
             }
@@ -260,6 +268,7 @@ impl Account {
         let long_ago_ns = now_ns - interval_ns - nanos(BURST);
         let last_ns = *self.last_token_ns.get_or_insert_with(|| match claim.last_grant {
             _ if Fault::ForgetGrants.is_on() => long_ago_ns,
+            // Assume that the previous coordinator granted a token as this term began.
             _ if !is_slow(claim.limits) => 0,
             Some((age, _)) => now_ns - nanos(age),
             None => long_ago_ns,

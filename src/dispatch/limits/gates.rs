@@ -1,5 +1,9 @@
 //! This node's tokens, permits and backlogs, by destination.
 //!
+//! A *gate* enforces one destination's limits on this node. An attempt needs a *token* under a rate
+//! limit, and a *permit* under a concurrency limit. The coordinator grants both. Tasks stay parked
+//! in the store until the gate has capacity to unpark them.
+//!
 //! A gate exists while the node has parked, unparked or in-flight tasks for its destination, holds
 //! permits, or has an unused token to report. Its size does not depend on the number of parked
 //! tasks. All gates share one lock, which may be held while a shard's lock is taken, but not the
@@ -154,6 +158,7 @@ impl Gate {
         backlogs.fold(unparked, |sum, backlog| sum.saturating_add(backlog.tasks)).min(UNPARKED_MAX)
     }
 
+    /// Builds this gate's part of the next request, and gives up what the gate no longer needs.
     fn demand(&mut self, now: Instant) -> Option<Demand> {
         self.expire(now);
         let waiting = self.waiting();
@@ -168,25 +173,25 @@ impl Gate {
             }
         }
         self.held = self.held.min(self.permits.max(in_flight + unparked));
-        // Leave the tokens to other nodes if this one is held back by its permits.
+        // Leave the tokens to other nodes if this one is out of permits, or has old unused tokens.
         let has_started = std::mem::take(&mut self.has_started);
         let is_blocked = self.permits > 0 && in_flight >= self.permits && !has_started;
         let has_surplus = self.tokens() > unparked
             && self.tokens.front().is_some_and(|old| old.requested + 3 * REQUEST_INTERVAL < now);
-        let tokens = match is_blocked || has_surplus {
+        let tokens_wanted = match is_blocked || has_surplus {
             true => 0,
             false => waiting.saturating_sub(self.tokens()),
         };
         let held = self.held.max(in_flight);
         let attempt_timeout = self.attempt_timeout;
-        if tokens > 0 && self.tokens.is_empty() && is_slow(self.limits) {
+        if tokens_wanted > 0 && self.tokens.is_empty() && is_slow(self.limits) {
             self.token_id.get_or_insert_with(|| random::new_rng().random());
         }
         let token_id = self.token_id.filter(|_| self.tokens.is_empty()).unwrap_or(0);
         (waiting > 0 || held > 0 || token_id != 0).then_some(Demand {
             waiting,
             in_flight,
-            tokens,
+            tokens: tokens_wanted,
             held,
             attempt_timeout,
             token_id,
@@ -292,6 +297,7 @@ impl Gates {
             gate.expire(now);
             let count = gate.capacity().min(PAGE_TASKS_MAX);
             let last_group = gate.last_group;
+            // Take the next shard after `last_group`, wrapping around.
             let (group, backlog) = gate
                 .backlogs
                 .iter_mut()

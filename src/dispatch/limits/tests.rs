@@ -29,12 +29,15 @@ fn limits(interval_ms: Option<u64>, concurrency: Option<u32>) -> DestinationLimi
 
 struct TestCluster {
     limits: DestinationLimits,
+    /// How long each attempt takes.
     attempt_ms: u64,
     gates: [Arc<Gates>; 3],
     /// A node that cannot reach the coordinator.
     partitioned: Option<usize>,
     coordinator: Coordinator,
     elected_ms: u64,
+    /// The time and request of the last token granted under a slow rate limit. It is durable, so it
+    /// outlives the coordinator.
     stored_grant: Option<(u64, TokenRequest)>,
     loses_responses: bool,
     /// While set, no task is unparked.
@@ -214,6 +217,7 @@ fn limits_hold_during_failovers() -> [bool; 3] {
         }
         cluster.per_ten_seconds(0).1
     });
+    // The fast limit allows 500 attempts in 10 s, and the tolerance is 10%.
     [concurrent.in_flight_max == 4, fast <= 550, slow == 1]
 }
 

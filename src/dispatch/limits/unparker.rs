@@ -53,6 +53,7 @@ pub(crate) async fn find_backlogs(
             }
         }
         let mut expired_from_ms = 0;
+        // Until the shard's slots change.
         while Arc::ptr_eq(&owned, &deps.proposer.slots().owned(group)?) {
             if Key::shard_meta(group).read(&deps.store)?.is_none_or(|meta| meta.parked == 0) {
                 sleep(SLOTS_POLL_INTERVAL).await;
@@ -123,6 +124,7 @@ async fn unpark_forever(deps: &DispatchDeps) -> Result<Infallible, StoreError> {
             () = sleep_until(next_sweep), if has_gates => {}
         }
         let mut destinations = gates.take_changed();
+        // Assume that there are gates until a sweep finds none.
         has_gates = true;
         if next_sweep <= Instant::now() {
             let all = gates.sweep(&*deps.leader_state, Instant::now());

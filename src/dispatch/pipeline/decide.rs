@@ -105,14 +105,12 @@ impl Dispatcher {
         }
         // An attempt that may have started a run must find it and record its outcome.
         let due_ms = cursor.watermark_due_ms();
-        if policy.callback.is_long_running()
-            && (cursor.is_submitted()
-                || due_ms < expires_ms
-                    && self
-                        .context
-                        .leader_state
-                        .maybe_dispatched_earlier(self.group, self.term, due_ms))
-        {
+        let leader_state = &self.context.leader_state;
+        let may_have_started = || {
+            due_ms < expires_ms
+                && leader_state.maybe_dispatched_earlier(self.group, self.term, due_ms)
+        };
+        if policy.callback.is_long_running() && (cursor.is_submitted() || may_have_started()) {
             return None;
         }
         let previous = cursor.last_failure().map(|last| format!("; the previous attempt: {last}"));
@@ -140,7 +138,8 @@ impl Dispatcher {
         (!may_have_started).then_some(Postpone { id, occurrence: cursor.occurrence, until_ms })
     }
 
-    /// The transition to propose for a recurring task, or `None` to deliver it.
+    /// The transition to propose for a recurring task, or `None` to deliver it. Also stops
+    /// throttling the task's burst if the task is at risk of missing an occurrence.
     fn recurrence_transition(&self, ready: &ReadyTask, now_ms: InstantMs) -> Option<Transition> {
         let ReadyTask { id, due_ms, ref task, ref cursor, .. } = *ready;
         let timing = boomerang_shard::timing_of(task, cursor);

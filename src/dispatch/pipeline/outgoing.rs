@@ -120,9 +120,10 @@ impl Dispatcher {
         let spans = self.start_spans(&mut ready, fence);
         let ReadyTask { id, task, cursor, policy, .. } = ready;
         let CursorRow { occurrence, attempt, .. } = cursor;
-        // A job or run ends too late for a plan that is computed now.
+        // A job or run may take hours, so the next occurrence cannot be planned with this attempt.
         let plan_input =
             PlanInput::from_task(&task, &cursor).filter(|_| !policy.callback.is_long_running());
+        // A repeated submission or a notification does not count as a dispatch.
         let is_new = !cursor.is_submitted() && task.kind.notification().is_none();
         let DispatcherContext { clock, metrics, .. } = &self.context;
         permit.start();

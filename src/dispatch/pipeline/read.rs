@@ -148,6 +148,7 @@ fn read(
     let mut ready = Vec::with_capacity(due.len());
     for ((due_ms, id), cached) in due.iter().copied().zip(cached) {
         let (row, cursor) = if cached.is_some() {
+            // Only tasks without a stored cursor are cached.
             (cached, None)
         } else {
             stored_rows.next().expect("one value per key")
@@ -162,8 +163,8 @@ fn read(
             Some(cursor) => codec::decode(&cursor)?,
             None => boomerang_shard::first_cursor(&task),
         };
-        let policy =
-            policies.for_task(store, group, &task)?.filter(|_| task_cursor.timer_ms() <= due_ms);
+        let is_still_due = task_cursor.timer_ms() <= due_ms;
+        let policy = policies.for_task(store, group, &task)?.filter(|_| is_still_due);
         let policy = match policy {
             Some(policy) if policy.callback.is_client_default() => {
                 Some(with_client_callback(store, &task, policy)?)

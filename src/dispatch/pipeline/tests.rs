@@ -1,3 +1,5 @@
+//! Tests of the dispatcher's decisions about due tasks, run step by step without Raft.
+
 use std::time::Duration;
 
 use boomerang_base::clock::ManualClock;

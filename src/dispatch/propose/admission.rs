@@ -165,8 +165,8 @@ impl<'a> Admission<'a> {
         self.capacity_hint = count;
     }
 
-    /// While the clock is held, rejects the proposals that can start a delay. The delay would count
-    /// from a time in the past, and so end early.
+    /// While the node does not trust its clock, rejects the proposals that can start a delay. The
+    /// delay would count from a time in the past, and so end early.
     fn check_clock(&self, proposal: &Proposal) -> Option<ProposeError> {
         self.proposer.inner.deps.clock.as_held()?;
         let continues_run = match proposal {
@@ -198,8 +198,8 @@ impl<'a> Admission<'a> {
         Some(ProposeError::Overloaded { reason, retry_after_ms: FULL_DISK_RETRY_MS })
     }
 
-    /// Ensures that the group's message can take a proposal with `payload_bytes` and still fit into
-    /// an entry. Returns what to acquire first, unless the message's permit covers the proposal.
+    /// Queues the admitted proposals if one more with `payload_bytes` would not fit into the
+    /// group's entry. Returns the budget to acquire first, unless the message's permit covers it.
     fn prepare_message(&mut self, group: GroupId, payload_bytes: usize) -> Option<(Holder, usize)> {
         let (used, acquired) = match self.admitted.get(&group) {
             Some(message) if message.fits_with(1, payload_bytes) => {

@@ -84,6 +84,7 @@ impl Exemptions {
         }
         let usages = proposals.usage();
         let held = usages.iter().find(|(it, _)| *it == tenant).map_or(0, |(_, usage)| usage.held);
+        // The margin keeps a short queue from counting as large when `held` is near zero.
         let large_share = 4 * (held + SHORT_QUEUE_LEN * PROPOSAL_BYTES);
         // Compaction falls behind because of earlier writes, not the queued ones.
         if reason != OverloadReason::CompactionBehind
@@ -92,8 +93,9 @@ impl Exemptions {
             return Some(Exemption::SmallShare);
         }
         let full_at = self.full_at.lock().get(&tenant).copied();
-        let is_left = full_at.is_none_or(|full_at| full_at <= Instant::now() + ALLOWANCE_BURST);
-        (is_left && held < ALLOWANCE_HELD_MAX).then_some(Exemption::Allowance)
+        let has_allowance =
+            full_at.is_none_or(|full_at| full_at <= Instant::now() + ALLOWANCE_BURST);
+        (has_allowance && held < ALLOWANCE_HELD_MAX).then_some(Exemption::Allowance)
     }
 
     pub fn spend_allowance(&self, tenant: Tenant, bytes: usize) {
@@ -101,6 +103,7 @@ impl Exemptions {
         let mut tenants = self.full_at.lock();
         tenants.retain(|_, full_at| *full_at > now);
         let count = tenants.len() + usize::from(!tenants.contains_key(&tenant));
+        // The tenant's rate is 1/`count` of the total.
         let seconds = (bytes * count) as f64 / ALLOWANCE_BYTES_PER_SECOND;
         *tenants.entry(tenant).or_insert(now) += Duration::from_secs_f64(seconds);
     }
@@ -198,7 +201,7 @@ impl QueueLoad {
     /// Estimates the delay of a new request: the rest of the current round, one round for each full
     /// entry queued ahead of it, and its own round.
     fn estimated_delay(&self) -> Duration {
-        let (round, remaining) = {
+        let (round_duration, remaining) = {
             let rounds = self.rounds.lock();
             let last_duration = if rounds.last_ended.elapsed() < ROUND_ESTIMATE_TTL {
                 rounds.last_duration
@@ -212,8 +215,8 @@ impl QueueLoad {
         };
         let by_count = self.queued.load(Ordering::Relaxed) / REQUESTS_PER_ENTRY_MAX;
         let by_bytes = self.bytes.load(Ordering::Relaxed) / BYTES_PER_ENTRY_MAX;
-        let rounds = 1 + by_count.max(by_bytes);
-        round.saturating_mul(u32::try_from(rounds).unwrap_or(u32::MAX)).saturating_add(remaining)
+        let round_count = u32::try_from(1 + by_count.max(by_bytes)).unwrap_or(u32::MAX);
+        round_duration.saturating_mul(round_count).saturating_add(remaining)
     }
 
     fn is_short(&self) -> bool {

@@ -219,12 +219,15 @@ impl Proposal {
         };
         let data = match self {
             Proposal::Create { payload, tags, headers, policy, timetable, .. } => {
-                let tags = tags.as_ref().map_or(0, Tags::bytes)
+                let metadata = tags.as_ref().map_or(0, Tags::bytes)
                     + headers.as_ref().map_or(0, |headers| headers.bytes());
                 // Count the policy only if it belongs to this task alone. A session's policy is
                 // shared by many tasks, and is stored only once per entry.
                 let policy = if Arc::strong_count(policy) == 1 { policy.bytes() } else { 0 };
-                payload.len() + tags + policy + timetable.as_deref().map_or(0, NewTimetable::bytes)
+                payload.len()
+                    + metadata
+                    + policy
+                    + timetable.as_deref().map_or(0, NewTimetable::bytes)
             }
             Proposal::Edit { change: Change { payload: Some(payload), .. }, .. } => payload.len(),
             Proposal::Plain(Request::Job(request)) => request.bytes(),
@@ -244,7 +247,7 @@ impl Proposal {
                 output.len() + notification.failure.as_ref().map_or(0, |failure| failure.bytes())
             }
             Proposal::Replay { payload_bytes, .. } => *payload_bytes,
-            // Any dead letter could be a job.
+            // Any dead letter could be a job. This size limits the jobs that one entry deletes.
             Proposal::Plain(Request::Purge(_)) => {
                 BYTES_PER_ENTRY_MAX / crate::dead_letters::REMOVED_JOBS_MAX
             }
@@ -273,8 +276,7 @@ impl Proposal {
             | Proposal::RaiseWatermark(_) => false,
             Proposal::Plain(Request::Run(request)) => request.is_new_work(),
             Proposal::Plain(Request::Job(request)) => request.is_new_work(),
-            // Maintenance and administration. A low disk rejects these unless they are exempted
-            // below.
+            // Maintenance and administration.
             Proposal::Plain(_) => false,
         }
     }
@@ -310,11 +312,12 @@ impl Proposal {
                 | Request::RaiseFence(_)
                 | Request::PauseDelivery
                 | Request::ResumeDelivery(_) => is_full,
-                // A suspension stops the tenant that fills the disk.
+                // A low disk admits only a suspension, which stops the tenant that fills it.
                 Request::Administer(change) => {
                     is_full || !matches!(change.action, AdminAction::Suspend(..))
                 }
-                // A migration that stopped halfway would leave its slots without an owner.
+                // A low disk lets no migration begin, but one that stopped halfway would leave its
+                // slots without an owner.
                 Request::Migration(migration) => {
                     is_full || migration.phase == MigrationPhase::Probe
                 }
@@ -560,6 +563,7 @@ impl Proposer {
     }
 }
 
+/// The proposer task of `group`: writes the queued proposals, one entry at a time.
 async fn run(
     group: GroupId,
     deps: Arc<ProposerDeps>,

@@ -86,6 +86,7 @@ impl PlanInput {
     pub async fn plan(&self, calendar: &Calendar, now_ms: InstantMs) -> Option<Plan> {
         let (compiled, revision) = self.compile(calendar)?;
         let has_passed = |due_ms: Option<InstantMs>| due_ms.is_some_and(|due_ms| due_ms <= now_ms);
+        // A plan is costly if it must enumerate past due times, or cannot find the next one.
         let is_costly = !self.is_simple()
             && compiled.next_after(self.cursor.before_ms()).ok().is_none_or(has_passed);
         if is_costly && calendar.is_backlogged(self.namespace) {
@@ -262,8 +263,8 @@ impl Walk<'_> {
         until_ms
     }
 
-    /// Applies a rule to the due times from `first` through `until_ms`. Returns the first due time
-    /// that is not skipped.
+    /// Skips the due times from `first` through `until_ms`, except the latest `keep` of them.
+    /// Returns the first due time that is not skipped.
     fn apply_rule(
         &mut self,
         first: InstantMs,
@@ -279,7 +280,8 @@ impl Walk<'_> {
         if after_first.count + 1 >= self.remaining {
             until_ms = self.last_allowed(first, after_first.reached_ms);
         }
-        if after_first.reached_ms == until_ms && after_first.count < u64::from(keep) {
+        let keeps_all = after_first.reached_ms == until_ms && after_first.count < u64::from(keep);
+        if keeps_all {
             return Ok(first);
         }
         if keep > 0 {

@@ -193,14 +193,22 @@ fn replayed_payloads_count_towards_entry_size() {
             ..Message::default()
         }
     };
-    let fits = |sizes: [usize; 3]| {
+    let requests_in_first_entry = |sizes: [usize; 3]| {
         let mut queue = MessageQueue::default();
         sizes.into_iter().for_each(|size| queue.push(replay(size)));
         queue.take_entry().0.len()
     };
-    assert_eq!(fits([0; 3]), 3);
-    assert_eq!(fits([BYTES_PER_ENTRY_MAX / 3; 3]), 2, "per-request overhead should count too");
-    assert_eq!(fits([BYTES_PER_ENTRY_MAX; 3]), 1, "an entry should hold at least one request");
+    assert_eq!(requests_in_first_entry([0; 3]), 3);
+    assert_eq!(
+        requests_in_first_entry([BYTES_PER_ENTRY_MAX / 3; 3]),
+        2,
+        "per-request overhead should count too"
+    );
+    assert_eq!(
+        requests_in_first_entry([BYTES_PER_ENTRY_MAX; 3]),
+        1,
+        "an entry should hold at least one request"
+    );
 }
 
 #[test]

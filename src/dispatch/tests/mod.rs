@@ -550,6 +550,7 @@ fn only_tasks_that_still_wait_delay_a_refill() {
 }
 
 /// Extends the window to the last of `rows` and loads them, as a scan of the due-time index would.
+/// Returns whether there is capacity for more, or `None` if this node does not lead in `term`.
 fn load(
     leader_state: &LeaderState,
     group: GroupId,

@@ -302,7 +302,7 @@ struct Simulation<'r> {
     wheel_full: bool,
     in_flight: Vec<InFlight>,
     tasks: BTreeMap<ItemId, TaskModel>,
-    next_id: u64,
+    created_count: u64,
     policies: [Arc<Policy>; ORIGINS.len()],
     coverage: Coverage,
 }
@@ -364,7 +364,7 @@ impl<'r> Simulation<'r> {
             wheel_full: false,
             in_flight: Vec::new(),
             tasks: BTreeMap::new(),
-            next_id: 0,
+            created_count: 0,
             policies,
             coverage: Coverage::default(),
         }
@@ -384,6 +384,7 @@ impl<'r> Simulation<'r> {
         self.tasks.keys().nth(n).copied()
     }
 
+    /// Runs one random event. The width of each range is its probability in percent.
     fn next_event(&mut self) {
         match self.rng.random_range(0..100) {
             0..10 => self.client_request(),
@@ -433,7 +434,7 @@ impl<'r> Simulation<'r> {
     /// Queues a random client request.
     fn client_request(&mut self) {
         let soon_ms = self.now_ms() + self.rng.random_range(0..1_500);
-        let may_create = self.next_id < TASKS_MAX;
+        let may_create = self.created_count < TASKS_MAX;
         let Some(id) = self.random_task().filter(|_| !may_create || self.rng.random_bool(0.7))
         else {
             if may_create {
@@ -459,7 +460,7 @@ impl<'r> Simulation<'r> {
                     origin,
                     schedule,
                 });
-                self.next_id += 1;
+                self.created_count += 1;
             }
             return;
         };
@@ -1483,7 +1484,8 @@ impl<'r> Simulation<'r> {
         }
         self.lease = Lease::Valid;
         self.unreachable = ORIGINS.map(|_| false);
-        // Attempts that a leader forgot when it lost its lease come due again as time run_passes.
+        // Attempts that a leader forgot when it lost its lease come due again as time passes.
+        // Therefore, stop only after 40 rounds in a row (4 s) without progress.
         let mut idle_rounds = 0;
         while idle_rounds < 40 {
             // Resume all paused tasks, including those that replaced a paused schedule.

@@ -61,7 +61,7 @@ pub(super) fn check(target: &Target) -> Vec<Finding> {
 
 /// Returns every problem, or one ok finding. The certificate should be valid for all `hosts`.
 fn certificate(verifier: Verifier, files: &TlsFiles, hosts: &[String]) -> Vec<Finding> {
-    let (name, name_mismatch) = match verifier {
+    let (name, wrong_host_status) = match verifier {
         Verifier::Clients => ("--tls-cert", Status::Warning),
         Verifier::Peers => ("--peer-cert", Status::Failed),
         Verifier::Etcd => ("--etcd-cert", Status::Ok),
@@ -78,6 +78,7 @@ fn certificate(verifier: Verifier, files: &TlsFiles, hosts: &[String]) -> Vec<Fi
     else {
         return vec![Finding::failed(name, "not a valid X.509 v3 certificate", unreadable)];
     };
+    // The chain is valid only until its first certificate expires.
     for other in intermediates.iter().filter_map(Validity::from_certificate) {
         if other.not_after < validity.not_after {
             validity = other;
@@ -117,7 +118,7 @@ fn certificate(verifier: Verifier, files: &TlsFiles, hosts: &[String]) -> Vec<Fi
         let server_name = ServerName::try_from(host.as_str());
         if !server_name.is_ok_and(|server_name| verify_server_name(&parsed, &server_name).is_ok()) {
             problems.push(Finding::new(
-                name_mismatch,
+                wrong_host_status,
                 name,
                 format!("not valid for {host}, which this node advertises"),
                 format!(

@@ -98,6 +98,7 @@ fn judge_etcd(url: &str, found: &EtcdProbe, prefix: &str) -> Finding {
     if let Some(error) = &found.write_error {
         return etcd_failure(&format!("{url} rejects writes"), error, prefix);
     }
+    // The fallback completes the sentence "version ...".
     let version = found.version.as_deref().unwrap_or("and alarms are hidden from this user");
     let read_time = format_ms(found.read_time);
     let detail = format!("{url}: version {version}; read {prefix} in {read_time}, and may write");
@@ -254,10 +255,10 @@ fn failover_mismatch(node_id: u64, theirs_ms: u32, ours: FailoverTimeout) -> Opt
 fn clock_offset(node_id: u64, ahead_us: i64, round_trip: Duration) -> Finding {
     let offset = Duration::from_micros(ahead_us.unsigned_abs());
     // The measurement error is up to half the round-trip time.
-    let certain = offset.saturating_sub(round_trip / 2);
-    let status = if certain > SKEW_MAX {
+    let offset_min = offset.saturating_sub(round_trip / 2);
+    let status = if offset_min > SKEW_MAX {
         Status::Failed
-    } else if certain > OFFSET_LARGE {
+    } else if offset_min > OFFSET_LARGE {
         Status::Warning
     } else {
         Status::Ok

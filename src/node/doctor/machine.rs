@@ -51,6 +51,7 @@ pub(super) fn open_files(target: &Target) -> Vec<Finding> {
     if let Err(error) = file_limits::fit(&mut reduced, limit) {
         return vec![Finding::failed(NAME, error, fix)];
     }
+    // Each is a pair of connections and callbacks in flight.
     let [wanted, allowed] = [settings, &reduced]
         .map(|settings| (settings.server.connections.total, settings.dispatch.in_flight_max));
     let detail = format!(

@@ -116,7 +116,8 @@ fn free_space(free: u64, total: u64, store: &StoreSettings) -> Finding {
         let detail = format!("{detail}; below {required}, the node rejects new work");
         return Finding::failed(NAME, detail, format!("{fix}, or lower --disk-free-min"));
     }
-    // The node creates its reserve file only if twice its size is left after the startup reserve.
+    // The startup reserve takes half a reserve's size, and the main one is created only if twice
+    // its size is then left: 2.5 reserves in all.
     let wanted = (store.disk_free_min_bytes + 5 * store.disk_reserve_bytes / 2).max(total / 10);
     let status = if free < wanted { Status::Warning } else { Status::Ok };
     Finding::new(status, NAME, detail, format!("{fix}, until {} are free", format_size(wanted)))

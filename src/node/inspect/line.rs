@@ -121,8 +121,9 @@ fn redact_userinfo(text: &str) -> String {
     let mut redacted = parts.next().unwrap_or_default().to_owned();
     for part in parts {
         // The authority ends before the path, or with the quoted string.
+        let is_escaped_quote = |at: usize, text: &str| text == "\"" && part[..at].ends_with('\\');
         let mut ends = part.match_indices(['/', '?', '#', '"']);
-        let end = ends.find(|(at, end)| *end != "\"" || !part[..*at].ends_with('\\'));
+        let end = ends.find(|(at, text)| !is_escaped_quote(*at, text));
         let authority = &part[..end.map_or(part.len(), |(at, _)| at)];
         match authority.rfind('@') {
             Some(at) => redacted.extend(["://***", &part[at..]]),

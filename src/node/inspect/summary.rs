@@ -157,6 +157,7 @@ impl GroupSummary {
                 self.log.bytes += value.len() as u64;
                 // Purged entries may still be on disk, so the index can be below the expected one.
                 self.next_index = self.next_index.max(key.index + 1);
+                // Only checks that the entry decodes.
                 entry_text(key.index, value)?;
                 let EntryRow { term, index, content } = codec::decode(value)?;
                 self.log.last = Some(Applied { term, index });
@@ -192,10 +193,10 @@ impl Summary {
             Ok(())
         })?;
         for mut group in std::mem::take(&mut summary.groups) {
-            let unapplied = group.applied.map_or(0, |applied| applied.index + 1);
-            let purged = group.log.purged.map_or(0, |purged| purged.index + 1);
+            let first_unapplied = group.applied.map_or(0, |applied| applied.index + 1);
+            let first_retained = group.log.purged.map_or(0, |purged| purged.index + 1);
             let reason = "they were removed before they were applied";
-            summary.record_missing_entries(group.group, unapplied..purged, reason);
+            summary.record_missing_entries(group.group, first_unapplied..first_retained, reason);
             let digester = group.digester.take().unwrap_or_else(|| Digester::new(group.group));
             group.digest = HEXLOWER.encode(&digester.finish().hash);
             summary.tasks += group.tasks;

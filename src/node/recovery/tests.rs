@@ -1,3 +1,5 @@
+//! Tests of opening a damaged data directory, for each kind of damage and each placement.
+
 use std::collections::BTreeMap;
 use std::fs;
 use std::time::Duration;
@@ -14,13 +16,17 @@ use super::*;
 
 const GROUP: GroupId = GroupId(1);
 
-fn open(path: &Path, placement: &Placement, accepts: bool) -> Result<OpenedStore, NodeError> {
+fn open(
+    path: &Path,
+    placement: &Placement,
+    accept_data_loss: bool,
+) -> Result<OpenedStore, NodeError> {
     let opener = StoreOpener {
         path: path.to_owned(),
         node_id: 1,
         limits: StoreLimits::default(),
         placement: placement.clone(),
-        accept_data_loss: accepts,
+        accept_data_loss,
     };
     opener.open(Formats::default())
 }
@@ -89,6 +95,7 @@ impl Fixture {
         Self { dir, earlier_term, same_term }
     }
 
+    /// Replaces the files that match `is_part` with the matching files of `source`.
     fn replace(&self, is_part: fn(&Path) -> bool, source: &BTreeMap<PathBuf, Vec<u8>>) {
         for path in files(self.dir.path()).keys().filter(|path| is_part(path)) {
             fs::remove_file(self.dir.path().join(path)).unwrap();
@@ -124,8 +131,11 @@ impl Fixture {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Kind {
+    /// The files do not belong together, or not to this node.
     Mixed,
+    /// The Raft log is unreadable or older than the state.
     LostWrites,
+    /// The state is unreadable or older than the log's purged entries.
     LostState,
 }
 
@@ -161,6 +171,7 @@ fn refused_start_changes_no_file() {
         let dir = fixture.dir.path();
         damage(&fixture);
         let before = files(dir);
+        // The placements and values of `--accept-data-loss` with which the node must not start.
         let mut refusing = vec![(Placement::SingleNode, false), (peers(), false)];
         refusing.extend((kind != Kind::LostWrites).then_some((Placement::SingleNode, true)));
         refusing.extend((kind == Kind::Mixed).then_some((etcd(), false)));

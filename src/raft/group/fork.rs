@@ -17,6 +17,7 @@ use crate::types::{LogId, NO_REPLICA, TypeConfig, Vote, from_row, to_row, vote};
 /// More than the lost history is likely to have used. Each term also advances the fencing tokens by
 /// a millisecond, and those must not get far ahead of the clock.
 const SKIPPED_TERMS: RangeInclusive<u64> = 500..=1_500;
+/// How often per lease period [`Group::skip_terms`] tries to cast its vote.
 const VOTES_PER_LEASE: u32 = 8;
 
 impl Group {
@@ -30,8 +31,9 @@ impl Group {
         self.raft.with_raft_state(|state| state.log_ids.last().copied()).await.ok()?
     }
 
-    /// For a starting replica that knows a peer to be rolled back. The peer may have helped to
-    /// commit entries just before this node stopped, so no leader may replace any.
+    /// Treats the whole log as committed, so that no leader may replace an entry. For a starting
+    /// replica that knows a peer to be rolled back: the peer may have helped to commit entries just
+    /// before this node stopped.
     pub async fn presume_log_committed(&self) {
         let last = self.last_log_id().await;
         let mut committed = self.committed_at_start.lock();
@@ -103,7 +105,8 @@ impl Group {
         })
     }
 
-    /// Stops this replica if the sender `lacks` its last committed entry. A deposed leader may.
+    /// Stops this replica if the sender `lacks` its last committed entry. A leader of an earlier
+    /// term is exempt, because it may lack that entry without a fork.
     fn check_leader(&self, vote: &Vote, lacks: impl FnOnce(Applied) -> bool) -> Result<(), Status> {
         // The term is read second, so that it is at least the one in which the entry was committed.
         if let Some(entry) = self.committed().map(to_row)

@@ -1,6 +1,7 @@
 //! Changes which replicas this node stores and runs.
 //!
-//! A replica is added, removed, marked as lost or revived only under `lifecycle_lock`.
+//! A replica is added, removed, marked as lost or revived only under `lifecycle_lock`. A *hosted*
+//! replica runs. A [lost](LostReplica) one is only stored.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;

@@ -86,6 +86,7 @@ impl Group {
             });
             let min_matched =
                 responsive_peers.map(|(_, matched)| index(*matched)).min().unwrap_or(u64::MAX);
+            // Keep expired entries that a responsive member lacks, up to the limit for lagging.
             last_expired.min(min_matched).max(last_expired_for_lagging).min(purge_limit)
         };
         (up_to > index(metrics.purged)).then_some(up_to)

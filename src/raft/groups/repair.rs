@@ -22,8 +22,8 @@ pub struct SkipPreview {
 }
 
 impl Groups {
-    /// Has this leader record that `entry` has failed on the replica that proposed it. That replica
-    /// knows this only until its process ends.
+    /// Records in the log that `entry` has failed on its proposer, so that no client got a reply.
+    /// The proposer itself would forget that when its process ends.
     pub async fn record_unacknowledged(&self, group: &Group, entry: LogId) {
         let marker = FailedEntry::Unacknowledged(to_row(entry));
         if !group.failure_state.has_marker(marker) {
@@ -37,7 +37,8 @@ impl Groups {
         Command(Batch { format, requests, ..Batch::default() }.encode(0))
     }
 
-    /// Reads the log of a replica that has stopped at `entry`.
+    /// Lists the requests of `entry`, at which this replica has stopped, and judges from the later
+    /// entries whether skipping it could lose acknowledged writes.
     pub async fn preview_skip(
         &self,
         group: &Group,

@@ -79,6 +79,7 @@ impl Groups {
                 .await
                 .map_err(|fatal| GroupError::cannot(id, "start", fatal))?;
             if is_initialized {
+                // The previous run may have granted a lease just before it stopped.
                 let longer = self.inner.longer_grants_until.map(|until| until - Instant::now());
                 grant.resume(failover.lease().max(longer.unwrap_or_default()));
                 // A sole voter need not wait for an election timeout.

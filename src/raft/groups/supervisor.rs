@@ -47,7 +47,8 @@ impl Groups {
             rounds.tick().await;
             let has_space = self.has_disk_space();
             if lower_lease_at.take_if(|at| has_space && Instant::now() >= *at).is_some() {
-                // If a crash loses this write, the next start only waits longer than it needs to.
+                // The previous run's longer leases have expired, so store the shorter one. If a
+                // crash loses this write, the next start only waits longer than it needs to.
                 let write = stored_lease_write(self.failover_timeout());
                 self.inner.deps.writer.append(vec![write], |_| {});
             }

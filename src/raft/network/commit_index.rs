@@ -72,9 +72,9 @@ impl CommitBatcher {
         self.bytes += bytes;
         // openraft sends another request when `up_to` is committed. If it is committed already,
         // this request may be the last one.
-        let has_successor = bytes > 0 && commit < up_to;
+        let will_send_again = bytes > 0 && commit < up_to;
         if let Some((previous, until)) = self.sent
-            && has_successor
+            && will_send_again
             && now < until
             && self.bytes < COMMIT_BATCH_BYTES
         {

@@ -46,7 +46,7 @@ impl PeerNetwork {
         self.remote(node_id).is_ok_and(|remote| remote.link.lock().is_watched())
     }
 
-    /// Has the link to the node judged for a while, even if no request uses it.
+    /// Monitors the link to the node for a while, even if no request uses it.
     pub fn watch(&self, node_id: u64) {
         if let Ok(remote) = self.remote(node_id) {
             remote.link.lock().record_use();
@@ -63,8 +63,8 @@ impl PeerNetwork {
         self.remote(node_id).is_ok_and(|remote| !remote.link.lock().reaches_peer())
     }
 
-    /// How many nodes the node cannot reach. `None` if it is a peer that has no intact link to this
-    /// node, and so cannot tell it.
+    /// How many nodes `node_id` cannot reach. `None` for a peer without an intact link to this
+    /// node, because its report cannot arrive.
     pub fn broken_links(&self, node_id: u64) -> Option<u32> {
         if node_id == self.inner.node_id {
             return Some(self.count_links(|link| !link.reaches_peer()));
@@ -99,7 +99,8 @@ impl Remote {
         }
     }
 
-    /// Runs on the same runtime as the connection, so that a busy runtime delays the count too.
+    /// Runs on the same runtime as the connection, so that a busy runtime delays the ticks as much
+    /// as the probe, and is not mistaken for a blocked link.
     async fn probe(self: Arc<Self>, bytes: usize) {
         let request = peer::Probe { padding: vec![0; bytes].into() };
         let send = async {
@@ -108,15 +109,16 @@ impl Remote {
             !result.as_ref().is_err_and(connection_failed)
         };
         let mut send = std::pin::pin!(send);
-        let steps =
+        let ticks =
             self.failover.extend(BLOCKED_AFTER + CONNECT_TIMEOUT).div_duration_f32(PROBE_TICK);
-        for _ in 0..steps as u32 {
+        for _ in 0..ticks as u32 {
             let result = timeout(PROBE_TICK, &mut send).await;
             if result == Ok(true) {
                 return self.update_link(|link| link.end_probe(true));
             }
             self.update_link(|link| link.record_probe_tick(self.failover));
-            if result.is_ok() {
+            let has_failed = result == Ok(false);
+            if has_failed {
                 break;
             }
         }

@@ -224,10 +224,11 @@ impl PeerNetwork {
         self.replace(&mut remotes, node_id, address);
     }
 
-    /// Records an accepted request that came from `ip`. Ignores nodes without a known address.
+    /// Records an accepted request that came from `ip`, and reconnects if [`Callers::record`] asks
+    /// for it. Ignores nodes without a known address.
     pub(crate) fn record_caller(&self, node_id: u64, process_id: u64, ip: Option<IpAddr>) {
         let Ok(remote) = self.remote(node_id) else { return };
-        // Only a name can have a stale answer.
+        // Remember the IP only if the address is a host name, whose DNS record may be stale.
         let ip = ip.filter(|_| remote.address.parse::<SocketAddr>().is_err());
         self.inner.callers.record(node_id, Source { process_id, ip }, || {
             let mut remotes = self.inner.remotes.write();

@@ -61,16 +61,16 @@ impl NetSnapshot<TypeConfig> for ReplicaClient {
             () = remote.removed.cancelled() => return Err(unreachable("the node was removed or changed address").into()),
             response = transfer => response?,
         };
-        let response = from_vote(response.vote).map_err(unreachable)?;
+        let peer_vote = from_vote(response.vote).map_err(unreachable)?;
         // Reject a vote that is lower than the one sent, or not comparable with it. openraft would
         // treat every vote that is not higher as success.
-        if response != vote && response.partial_cmp(&vote).is_none_or(Ordering::is_lt) {
+        if peer_vote != vote && peer_vote.partial_cmp(&vote).is_none_or(Ordering::is_lt) {
             return Err(unreachable(format!(
-                "snapshot sent with vote {vote} got a response with unexpected vote {response}"
+                "snapshot sent with vote {vote} got a response with unexpected vote {peer_vote}"
             ))
             .into());
         }
-        Ok(SnapshotResponse::new(response))
+        Ok(SnapshotResponse::new(peer_vote))
     }
 }
 

@@ -172,9 +172,9 @@ async fn churn_group(fixture: Arc<StoreFixture>, group: GroupId, seed: u64) {
     let mut model = GroupModel::at(seed, group, next);
     model.assert_stored(&fixture.store);
 
-    let vote = log.read_vote().await.unwrap().map_or(1, |vote| vote.leader_id.term + 1);
-    log.save_vote(&Vote::new(vote, 1)).await.unwrap();
-    report(&format!("vote {} {vote}", group.0));
+    let term = log.read_vote().await.unwrap().map_or(1, |vote| vote.leader_id.term + 1);
+    log.save_vote(&Vote::new(term, 1)).await.unwrap();
+    report(&format!("vote {} {term}", group.0));
     let mut rng = StdRng::seed_from_u64(seed ^ next);
     let mut pending_syncs = Vec::new();
     loop {
@@ -205,6 +205,7 @@ async fn state_matches_applied_index_after_random_kills() {
     let seed = seed::one();
     let mut rng = seed.rng();
     let temp = tempfile::tempdir().unwrap();
+    // The highest number reported so far, by kind of report ("vote" or "synced") and group.
     let mut acknowledged: BTreeMap<(String, u16), u64> = BTreeMap::new();
     let mut unapplied_cases = 0;
     let mut purged_cases = 0;
@@ -334,6 +335,8 @@ const ENTRIES_BEFORE: u64 = 50;
 const ENTRIES_AFTER: u64 = 300;
 const NEIGHBOUR: GroupId = GroupId(2);
 
+/// Stages a snapshot of `GROUP` and ingests it. Unless `ingest` is set, waits for the kill halfway
+/// through staging.
 async fn stage(dir: &Path, seed: u64, ingest: bool) {
     let fixture = StoreFixture::open(dir);
     apply(

@@ -1,4 +1,5 @@
-//! Tests that replicas end in the same state, whenever they learn of a skip.
+//! Tests that replicas end in the same state, whenever they learn that an entry is to be
+//! skipped. See [`crate::failure`].
 
 use std::sync::Arc;
 
@@ -56,6 +57,9 @@ async fn skipped_entry_leaves_no_trace_or_the_replica_stops() {
                 [batch(index + 1, vec![]), batch(index + 2, vec![Request::FailedEntry(skip)])];
             [&before[..], &[skipped], &after].concat()
         };
+        // `prefix` applies only the entries before the skipped one. `failing` cannot apply that
+        // entry. `informed` has the skip in its log when it reaches the entry, and `uninformed`
+        // does not.
         let dirs = [(); 4].map(|()| tempfile::tempdir().unwrap());
         let [prefix, failing, informed, uninformed] =
             dirs.each_ref().map(|dir| StoreFixture::open(dir.path()));

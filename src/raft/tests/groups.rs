@@ -254,7 +254,8 @@ async fn stop_applies_abandoned_proposals() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn failed_sync_stops_the_node_and_acknowledges_nothing() {
     const GROUP: GroupId = GroupId(1);
-    // No group waits for the sync of a disk probe.
+    // The sync is for a write or for a disk probe. No group waits for a probe, but its failure must
+    // stop the node too.
     for is_probe in [false, true] {
         let temp = tempfile::tempdir().unwrap();
         let disk = MemoryDisk::default();
@@ -541,6 +542,7 @@ async fn group_continues_from_its_state_after_losing_compacted_rows() {
 #[test]
 fn trimming_keeps_the_entries_that_continue_the_state() {
     const GROUP: GroupId = GroupId(1);
+    // Each case gives the applied term and index, and the log's indexes before and after trimming.
     for (applied, stored, expected) in [
         (Some((TERM, 2)), vec![1, 2, 3, 4, 6], vec![3, 4]),
         (Some((TERM, 2)), vec![4, 5], vec![]),
@@ -608,6 +610,7 @@ async fn lost_replica_keeps_its_data_but_never_runs_again() {
     groups.stop().await.unwrap();
 }
 
+/// A plan to revive a group with replica 7 as its only voter, in a term above 40.
 fn revival(last_log: Option<LogPosition>) -> Revival {
     let raise_fence = Request::RaiseFence(RaiseFence { now_ms: 5_000, initial_shards: 1 });
     Revival { replica: 7, term_above: 40, last_log, requests: vec![raise_fence], now_ms: 5_000 }
@@ -635,7 +638,8 @@ async fn revived_replica_applies_its_whole_log_and_survives_restart() {
     node.groups.mark_lost(Some(&BTreeSet::from([GROUP])), Vec::new()).await.unwrap();
     assert!(node.groups.get(GroupId::SYSTEM).is_some(), "other groups should keep running");
 
-    // An entry that the replica has stored, but never saw committed.
+    // An entry that the replica has stored, but never saw committed. It leaves the shard with 4,000
+    // of its 4,096 slots.
     let phase = MigrationPhase::Release { slots: (0..96).map(Slot).collect(), term: 0 };
     let release = Request::Migration(Box::new(Migration { number: 1, initial_shards: 1, phase }));
     let batch = Batch { now_ms: 1_000, requests: vec![release], ..Batch::default() };

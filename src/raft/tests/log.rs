@@ -228,7 +228,7 @@ async fn torn_log_loses_only_entries_after_tear() {
     let entries = groups.map(|group| GroupModel::new(*seed, group).next_entries(90));
     // The first third of the entries is in the flushed state. The second is only synced, and the
     // last is not synced.
-    let mut ends = Vec::new();
+    let mut log_ends = Vec::new();
     for part in 0..9 {
         for group in 0..2 {
             let chunk = &entries[group][part * 10..(part + 1) * 10];
@@ -243,10 +243,11 @@ async fn torn_log_loses_only_entries_after_tear() {
         if part == 2 {
             fixture.store.flush_state(true).unwrap();
         }
-        ends.push(fixture.store.log().end().unwrap());
+        log_ends.push(fixture.store.log().end().unwrap());
     }
-    let [(_, flushed), (_, synced), (segment, len)] = <[_; 3]>::try_from(ends).unwrap();
+    let [(_, flushed), (_, synced), (segment, len)] = <[_; 3]>::try_from(log_ends).unwrap();
 
+    // Indexed by `in_unsynced_tail`.
     let mut lost_entries = [0; 2];
     for round in 0..48 {
         let kind =
@@ -295,7 +296,8 @@ async fn torn_log_loses_only_entries_after_tear() {
 async fn log_gap_is_reported_as_corruption() {
     let seed = seed::one();
     let entries = GroupModel::new(*seed, GROUP).next_entries(200);
-    // The gap is in the middle of a read batch, at its end, or at the start of the next one.
+    // Reads start at index 5 and take 64 entries at a time. The gap is in the middle of the first
+    // batch, at its end, or at the start of the next one.
     for missing in [10, 68, 69] {
         let temp = tempfile::tempdir().unwrap();
         let fixture = StoreFixture::open(temp.path());

@@ -75,6 +75,7 @@ impl<A: Field, B: Field> Field for (A, B) {
 }
 
 /// Implements fields that encode a value as another field, given the conversions in each direction.
+/// Each entry has the form `Field: Value as StoredField, encode, decode;`.
 macro_rules! converted {
     ($($field:ty: $value:ty as $stored:ty, $to:expr, $from:expr;)+) => {$(
         impl Field for $field {

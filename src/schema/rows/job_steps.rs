@@ -1,5 +1,8 @@
 //! The rows of a job's durable steps. Enum variants are stored by position, so add new ones only at
 //! the end.
+//!
+//! A worker *records* a step by reporting it to the server. A job is *replayed* when it is retried
+//! after it has ended.
 
 use boomerang_core::{ClientNumber, InstantMs, ItemId};
 use bytes::Bytes;

@@ -98,6 +98,7 @@ impl JobSpec {
 #[derive(Debug, Clone, Copy)]
 pub enum KeyKind {
     Idempotency = 0,
+    /// A job's `key`.
     Application = 1,
     Concurrency = 2,
     Lane = 3,
@@ -126,6 +127,7 @@ pub struct JobRow {
     pub client: ClientId,
     pub partition: Partition,
     pub spec: JobSpec,
+    /// Identifies the job's lane. See [`LaneSpec`].
     pub lane: Hash,
     pub state: JobState,
     pub due_ms: InstantMs,
@@ -195,7 +197,7 @@ impl JobRow {
         self.steps.as_ref().is_some_and(|steps| steps.pending_calls().next().is_some())
     }
 
-    /// The number of the current attempt for the job's retry policy.
+    /// The attempt number that the job's retry policy sees, which excludes retries of steps.
     pub fn own_attempt(&self) -> u32 {
         self.attempt
             .saturating_sub(self.steps.as_ref().map_or(0, |steps| steps.step_retries))
@@ -232,7 +234,8 @@ impl JobRow {
     /// Whether the running attempt has exceeded the job's timeout.
     pub fn has_timed_out(&self, now_ms: InstantMs) -> bool {
         self.running().is_some_and(|attempt| {
-            (1..=now_ms.saturating_sub(attempt.started_ms)).contains(&self.spec.timeout_ms)
+            let elapsed_ms = now_ms.saturating_sub(attempt.started_ms);
+            self.spec.timeout_ms > 0 && elapsed_ms >= self.spec.timeout_ms
         })
     }
 

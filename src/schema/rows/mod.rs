@@ -391,10 +391,10 @@ pub struct CursorRow {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum WaitState {
     None,
-    /// The attempt is due, but is not dispatched until it is unparked. The task has an entry in the
-    /// destination's index of parked tasks.
+    /// The attempt is due, but its destination cannot take it yet. The task stays in the
+    /// destination's index of parked tasks until it is unparked.
     Parked(DestinationName),
-    /// The attempt's turn has come. Its due time is the time at which it was unparked.
+    /// The attempt was parked, and may now be dispatched. Its due time is when it was unparked.
     Unparked(DestinationName),
     /// The attempt has started this job or workflow run, whose shard reports the outcome.
     Child(ItemId),
@@ -794,16 +794,16 @@ impl ScheduleHistoryRow {
             + failures.map(Failure::bytes).sum::<usize>() as u64
     }
 
-    /// Appends an outcome, and returns whether it did. Of a frequent schedule, whose last outcomes
-    /// are in the task history anyway, the row takes one per hour, so that it is rarely rewritten.
+    /// Appends an outcome, and returns whether it did. A row that has filled up within a day takes
+    /// only one outcome per hour, so that it is rarely rewritten. The task history has the others.
     pub fn add(&mut self, id: HistoryId, mut row: HistoryRow) -> bool {
         if let [(oldest, _), .., (newest, newest_row)] = &self.outcomes[..]
             && self.outcomes.len() == Self::OUTCOMES_MAX
         {
-            if newest.task == id.task
-                && newest_row.due_ms / HISTORY_BUCKET_MS == row.due_ms / HISTORY_BUCKET_MS
-                && id.ended_ms < oldest.ended_ms + 24 * HISTORY_BUCKET_MS
-            {
+            let is_same_hour =
+                newest_row.due_ms / HISTORY_BUCKET_MS == row.due_ms / HISTORY_BUCKET_MS;
+            let is_frequent = || id.ended_ms < oldest.ended_ms + 24 * HISTORY_BUCKET_MS;
+            if newest.task == id.task && is_same_hour && is_frequent() {
                 return false;
             }
             self.outcomes.remove(0);

@@ -13,6 +13,7 @@ fn id() -> ItemId {
     ItemId::new(1, Slot(2), 3)
 }
 
+/// A tag that is scanned must not become a point lookup while the prefix extractor keeps its name.
 /// A tag that is added later needs no entry here.
 #[test]
 fn existing_tags_keep_their_lookup_mode() {

@@ -78,6 +78,7 @@ fn decode(decode: Decode, prefixed: Bytes) -> Result<Payload, Status> {
     decode(prefixed.slice(PREFIX_BYTES..)).map_err(|error| Status::internal(error.to_string()))
 }
 
+/// Adds gRPC's message prefix: a compression flag of 0, and the length.
 fn prefixed(message: &[u8]) -> Vec<u8> {
     let mut encoded = Vec::with_capacity(PREFIX_BYTES + message.len());
     encoded.put_u8(0);

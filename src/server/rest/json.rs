@@ -135,6 +135,7 @@ pub(crate) async fn read_untimed(
             return Err(Failure::malformed(text).with_status(StatusCode::PAYLOAD_TOO_LARGE));
         }
         if length > bytes.capacity() {
+            // Without a declared length, a body that outgrows `SMALL_BYTES` reserves the maximum.
             let assumed =
                 if length <= SMALL_BYTES { length.next_power_of_two() } else { bytes_max };
             let capacity = declared.unwrap_or(assumed).clamp(length, bytes_max);

@@ -105,7 +105,7 @@ pub(super) fn describe<P: Path + Tags<'static> + SchemaReferences>(openapi: &mut
     let mut operation = P::operation();
     operation.tags = Some(P::tags().into_iter().map(str::to_owned).collect());
     let id = operation.operation_id.clone().unwrap_or_default();
-    // An operation with its own security requirements needs no caller.
+    // An operation that overrides `security` needs no credentials, and so has no namespace.
     if operation.security.is_none() && !WITHOUT_NAMESPACE_PARAM.contains(&&*id) {
         let namespace = NamespaceParam::into_params(|| None).into_iter().map(Into::into);
         operation.parameters.get_or_insert_default().extend(namespace);

@@ -109,6 +109,7 @@ pub(super) fn handle<'a>(
                 let respond = tcp::with_timeout(&payload, respond);
                 return api::handle(service, session, payload, closed, respond);
             }
+            // Page tokens carry a hash of their filter. See `crate::page_tokens`.
             Ok(session) => match FilterHash::unbind(&session, &mut payload) {
                 Ok(filter) => {
                     return api::handle(service, session, payload, closed, move |mut response| {

@@ -280,7 +280,8 @@ async fn write_loop(
         if is_idle {
             held_permits.shrink_to(IDLE_PERMITS);
         }
-        if buffer.capacity() > if is_idle { IDLE_BUFFER_BYTES } else { 2 * WRITE_BYTES } {
+        let capacity_max = if is_idle { IDLE_BUFFER_BYTES } else { 2 * WRITE_BYTES };
+        if buffer.capacity() > capacity_max {
             buffer = BytesMut::with_capacity(SMALL_RESPONSE_BYTES);
         }
     }

@@ -104,7 +104,7 @@ struct RequestReader<'a, R, K> {
     responses: mpsc::UnboundedSender<PendingResponse>,
     limits: ResponseLimits,
     closed: &'a CancellationToken,
-    /// The number of requests without a request ID so far.
+    /// The number of requests so far that had no request ID, which is encoded as 0.
     sequential_count: u64,
     /// ID of the session that currently authenticates this connection.
     auth_session: Option<String>,
@@ -187,7 +187,7 @@ impl<R: AsyncRead + Unpin, K: FnMut(&str) -> bool> RequestReader<'_, R, K> {
             self.auth_session = Some(envelope.session_id.clone());
         }
         let frame_bytes_max = connection.settings.frame_bytes_max;
-        let extra_permit =
+        let response_permit =
             match self.limits.reserve(envelope.payload.as_ref(), frame_bytes_max).await {
                 Ok(permit) => permit,
                 Err(payload) => {
@@ -199,8 +199,10 @@ impl<R: AsyncRead + Unpin, K: FnMut(&str) -> bool> RequestReader<'_, R, K> {
             Some(payload) => memory.admit(payload, self.budget_wait).await,
             None => Ok(()),
         };
-        // Waiting for each of many pipelined requests would delay the heartbeats behind them.
+        // After a rejection, stop waiting for memory until a request is admitted again. Waiting for
+        // each of many pipelined requests would delay the heartbeats behind them.
         self.budget_wait = if admitted.is_ok() { BUDGET_WAIT } else { Duration::ZERO };
+        // A poll reserves the memory for its response only in `respond`.
         let poll = envelope.payload.as_ref().filter(|payload| is_poll(payload));
         let poll = poll.and_then(|payload| {
             Some((service.clone(), connection.session(&envelope.session_id)?, operation(payload)?))
@@ -224,7 +226,7 @@ impl<R: AsyncRead + Unpin, K: FnMut(&str) -> bool> RequestReader<'_, R, K> {
                 payload,
                 memory,
                 request_permit,
-                extra_permit,
+                response_permit,
             ));
         };
 

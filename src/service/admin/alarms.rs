@@ -282,7 +282,7 @@ impl AlarmCollector {
         }
     }
 
-    /// A peer that has not reported a status has its own alarm.
+    /// Raises alarms for broken links between running nodes. A node that is down has its own alarm.
     fn check_links(&mut self, statuses: &BTreeMap<u64, NodeStatus>) {
         for (id, status) in statuses {
             let mut raise = |peers: &[u64], describe: &dyn Fn(String) -> String| {
@@ -318,8 +318,8 @@ impl AlarmCollector {
         }
     }
 
-    /// Only a cluster administrator learns the cause, which concerns another tenant, and about
-    /// single replicas.
+    /// Raises alarms for stopped shards. Only a cluster administrator sees the cause, which may
+    /// concern another tenant, and sees replicas that have stopped while their shard still runs.
     fn check_stopped(&mut self, node: &Node, session: &Session) {
         let stopped = stopped_shards(node);
         if session.caller.check(Permission::ManageCluster).is_err() {
@@ -398,7 +398,8 @@ impl AlarmCollector {
             ("dead_letters", usage.dead_letters, quota.dead_letters),
         ];
         for (name, used, limit) in resources {
-            if limit > 0 && used >= limit - limit / 10 {
+            let ninety_percent = limit - limit / 10;
+            if limit > 0 && used >= ninety_percent {
                 let text = format!(
                     "{owner_label} uses {used} of its quota of {limit} {}.",
                     name.replace('_', " ")

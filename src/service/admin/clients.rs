@@ -29,8 +29,8 @@ use crate::{Service, references};
 /// revoke all its future logins.
 const CLOCK_SKEW_MS_MAX: u64 = 60_000;
 
-/// Rejects blocked addresses, unless the session accepts them. Only the node that has the session
-/// knows that.
+/// Rejects callbacks to blocked addresses, unless the session accepts them. Runs before the request
+/// is routed, because only the node that has the session knows whether it does.
 pub(crate) fn validate(
     node: &Node,
     session: &Session,

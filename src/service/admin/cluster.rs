@@ -60,7 +60,8 @@ pub(crate) async fn manage(
     Ok(ClusterResponse { body, ..Default::default() })
 }
 
-/// A status reserves nothing, because it must work while memory is short.
+/// The memory to reserve for the response. Status requests reserve none, because they must work
+/// while memory is short.
 pub(crate) fn response_bytes(request: &ClusterRequest, frame_bytes_max: usize) -> usize {
     if matches!(request.action, Some(Action::SkipEntry(_))) { frame_bytes_max } else { 0 }
 }
@@ -442,6 +443,8 @@ fn group_to_proto(
             statuses.get(&assigned.node_id).is_some_and(|status| is_lost(status, id, assigned))
         })
     };
+    // List the Raft members that the leader reports, then the replicas that only the placement row
+    // has.
     let mut replicas = Vec::new();
     let members = leader.map(|status| &*status.members).unwrap_or_default();
     for member in members {

@@ -79,7 +79,8 @@ pub(crate) async fn administer(
         | AdminAction::Calendar(_) => Problem::new(Code::NotFound, "resource not found"),
         AdminAction::PutSealing(..) => unreachable!("only nodes propose sealing keys"),
     };
-    // Revoking access must always work, and is possible only as often as access was granted.
+    // Revocations are not throttled. They must always work, and are possible only as often as
+    // access was granted.
     if !matches!(change, AdminAction::RemoveApiKey(_) | AdminAction::RemoveClient(..)) {
         node.throttle.admit_administrative(&session.caller, node.clock.now_ms())?;
     }
@@ -118,6 +119,8 @@ async fn propose(
     }
 }
 
+/// Describes the caller's credentials and namespace, so that the state machine can check that the
+/// caller still has access when it applies the action.
 async fn authority(node: &Node, session: &Session) -> Result<Authority, Problem> {
     node.require_readable(GroupId::SYSTEM).await?;
     let caller = &session.caller;

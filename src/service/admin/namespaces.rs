@@ -56,7 +56,8 @@ pub(crate) async fn put(
     let feed_limits = history_feed.map(feed::limits_from).transpose()?;
     let networks = callback_allow.map(|networks| valid_networks(networks.values)).transpose()?;
     let changes_settings = retry.is_some() || feed_limits.is_some() || networks.is_some();
-    // Nothing else is stored then, so that a suspension works while the disk is low.
+    // A request that only suspends or resumes stores nothing else, so that it works while the disk
+    // is low.
     let only_suspends = suspended.is_some() && !changes_settings && note.is_empty();
     let note = match existing.get(&name) {
         Some(row) if note.is_empty() && changes_settings => row.note.clone(),

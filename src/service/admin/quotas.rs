@@ -25,8 +25,8 @@ const CLIENTS_MAX: usize = 1_000;
 /// Number of owners (clients or namespaces) whose usage is counted in one cluster-wide request.
 /// Bounds how long each node scans its shards before other requests can run.
 const OWNERS_PER_BATCH: usize = 64;
-/// How long after its new due time a postponed occurrence is reported. It is not postponed again
-/// until then, and a rate quota may postpone it only briefly.
+/// After a quota has postponed an occurrence, the usage reports `postponed` until this long after
+/// the new due time. Without this margin, a rate quota's brief postponements would rarely show.
 const POSTPONED_FOR_MS: u64 = 10_000;
 
 /// Sets the quota of one client, or the quota shared by all clients of a namespace.
@@ -133,6 +133,7 @@ pub(crate) async fn usage(
         ("", _) | (_, AccessScope::Namespace(_)) => (caller.client.to_string(), caller.owner),
         (name, AccessScope::Own(owner)) => (name.to_owned(), owner),
     };
+    // The response relies on this order: the client, the namespace, and then each of its clients.
     let mut subjects = vec![target];
     let visible_namespace = match caller.access_scope(Permission::Read) {
         AccessScope::Namespace(namespace) => Some(namespace),
@@ -143,8 +144,8 @@ pub(crate) async fn usage(
         if request.each {
             // This scan costs as much as a page of a list request, so it also runs on a reader
             // thread.
-            let admin = service.clone();
-            let read = move |_: &Node, _: &Session| clients_in(&admin, namespace);
+            let reader_service = service.clone();
+            let read = move |_: &Node, _: &Session| clients_in(&reader_service, namespace);
             subjects.extend(service.node.read_page(session.clone(), read).await?);
         }
     }

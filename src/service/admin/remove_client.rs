@@ -90,7 +90,8 @@ pub(crate) async fn remove(
                     loses its roles; keep them, or ask another administrator";
         return Err(Problem::invalid("tasks", reason));
     }
-    if tasks == Tasks::Cancel && row.grants != row.grants.without_roles() {
+    let has_roles = row.grants != row.grants.without_roles();
+    if tasks == Tasks::Cancel && has_roles {
         revoke_roles(node, session, client.clone(), row).await?;
     }
     let by_number =
@@ -128,7 +129,8 @@ pub(crate) async fn remove(
         client_number: number.0,
         ..Default::default()
     };
-    if !(more && tasks == Tasks::Cancel) {
+    let has_more_to_cancel = more && tasks == Tasks::Cancel;
+    if !has_more_to_cancel {
         administer(
             node,
             session,

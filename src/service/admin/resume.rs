@@ -1,5 +1,8 @@
 //! Resumes a shard's paused delivery, and counts the tasks that resuming would affect.
 //! Called from [`cluster`](super::cluster) on the shard's leader.
+//!
+//! Delivery is paused after a restore, and while the node's clock is *held* because the system
+//! clock is far ahead of the node's last run.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -65,14 +68,14 @@ pub(super) async fn resume(
         record(service, caller_entry(&session.caller, "delivery.resume", subject, note)).await;
         return Ok(DeliveryResumed { was_paused: true, overdue: overdue.into() });
     }
-    // A shard that was added after the restore becomes paused when its first slots arrive. Read the
-    // metadata last, in case they arrive between the reads.
+    // The shard was not paused. But one that was added after the restore becomes paused when its
+    // first slots arrive. Read the metadata last, in case they arrive between the reads.
     let slots = Key::slots().read(&node.store)?;
-    let is_target = slots
+    let is_migration_target = slots
         .and_then(|row| row.migration)
         .is_some_and(|migration| group.shard() == Some(migration.slot_move.to));
     let awaits_first_slots =
-        is_target && node.proposer.slots().owned(group)?.iter().next().is_none();
+        is_migration_target && node.proposer.slots().owned(group)?.iter().next().is_none();
     let meta = node.shard_meta(group)?;
     if meta.is_paused() || (awaits_first_slots && meta.restore.is_none()) {
         let text = "slots that may be paused are migrating to this new shard; try again";

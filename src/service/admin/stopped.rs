@@ -75,7 +75,7 @@ pub(super) async fn skip(
     };
     let reason = describe(node, &skipped.failure.unwrap_or_default());
     if !request.dry_run {
-        // The audit log is in the system shard, which may be this one.
+        // Wait for a leader, because the audit log is in the system shard, which may be this one.
         let deadline = Instant::now() + RESUME_TIMEOUT;
         while node.cluster.leader(group).is_none() && Instant::now() < deadline {
             tokio::time::sleep(POLL_INTERVAL).await;

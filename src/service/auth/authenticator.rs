@@ -252,8 +252,8 @@ impl Authenticator {
         Ok(())
     }
 
-    /// Counts a login that names no client as failed. Fails without counting if the address has had
-    /// too many failures.
+    /// Records a failed login for the address alone, without a client. Fails without recording it
+    /// if the address has had too many failures.
     pub(crate) fn count_attempt(&self, from: IpAddr, now_ms: InstantMs) -> Result<(), AuthError> {
         let mut failures = self.failures.lock();
         failures.check(from, None, now_ms)?;
@@ -319,9 +319,11 @@ impl Authenticator {
                 applied_index,
             ));
         }
-        // This counts a failure even if the leader cannot confirm it. A right guess would have
-        // succeeded, so guesses must be limited.
+        // A wrong secret counts as a failed login here, before the leader confirms it. Otherwise
+        // guesses would be unlimited while the leader is unreachable, although a right one
+        // succeeds.
         let mut checked = self.check(handshake, &claimed, record.clone(), from, now_ms).await;
+        // The local record may be outdated, so check again if the leader has a different one.
         if let Err(AuthError::WrongPassword | AuthError::WrongKey) = checked
             && let Some(lookup) = leader_lookup
             && let (leader_record @ Some(_), index) = self.run_leader_lookup(from, lookup).await?

@@ -29,7 +29,8 @@ const PER_PAIR: Rate = Rate::new(3, Duration::from_secs(5 * 60));
 pub struct FailureLimiter {
     /// Client names are stored as hashes, so that an entry's size does not depend on the caller.
     hasher: RandomState,
-    /// The flag is set for passwords, so that a stale one does not block other ways to log in.
+    /// Keyed by address and by whether the login used a password, so that an outdated password does
+    /// not block other ways to log in.
     addresses: KeyedLimiter<(IpAddr, bool)>,
     clients: KeyedLimiter<u64>,
     pairs: KeyedLimiter<u64>,

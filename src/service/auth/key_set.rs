@@ -139,6 +139,7 @@ impl Key {
             ("oct", _) => (vec![Algorithm::Hs256], field("k")?),
             ("RSA", _) => (RSA_ALGORITHMS.to_vec(), rsa_der(&field("n")?, &field("e")?)),
             ("EC", Some("P-256")) => {
+                // The leading 4 marks an uncompressed point (SEC 1).
                 (vec![Algorithm::Es256], [vec![4], field("x")?, field("y")?].concat())
             }
             ("OKP", Some("Ed25519")) => (vec![Algorithm::EdDsa], field("x")?),

@@ -54,7 +54,8 @@ pub(super) struct PasswordLogins {
     failures: Arc<Mutex<FailureLimiter>>,
     /// Its key is random for each process and never persisted.
     mac: Hmac<Sha256>,
-    /// Maps a stored hash to the password that matches it. See [`Cached::keys`].
+    /// Maps a digest of a client and its stored hash to a digest of the right password. See
+    /// [`Cached::keys`].
     cache: Arc<Mutex<HashMap<Digest, Digest>>>,
     check_locks: Mutex<HashMap<(IpAddr, Digest), CheckLock>>,
 }
@@ -168,7 +169,8 @@ impl PasswordLogins {
         let Some(row) = row.filter(|_| !failures.has_failed(from, client, now_ms)) else {
             return (anonymous, SUSPECT_WAIT);
         };
-        // Administrators are served first, which guesses at their passwords must not be.
+        // Administrators are served first. Withhold that priority after failed logins, which may be
+        // guesses at the administrator's password.
         let tenant =
             if row.grants.everywhere.has(Role::Admin) && !failures.has_failures(client, now_ms) {
                 Tenant::Administrators

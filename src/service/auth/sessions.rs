@@ -8,6 +8,9 @@
 //!
 //! A full table evicts a session instead of rejecting the login. Sessions outlive their
 //! connections, so a rejected caller would have no way to free any.
+//!
+//! A *single-request session* is not in the table. It only carries the caller's identity and
+//! settings through one request.
 
 use std::collections::{BTreeSet, HashMap};
 use std::net::IpAddr;
@@ -76,7 +79,8 @@ pub struct Session {
     pub(crate) request_id: Option<RequestId>,
     /// Set if the session was opened with a certificate.
     certificate: Option<CertStatus>,
-    /// An open connection looks up its session regularly, so it counts as using the session.
+    /// The time of the last lookup. An open connection looks up its session regularly, so it counts
+    /// as using the session.
     used_ms: AtomicU64,
     expires_at_ms: AtomicU64,
     /// Upper bound for refreshes: the expiry of the key, token or certificate that opened the
@@ -253,7 +257,8 @@ enum Credential {
 #[derive(Default)]
 struct SessionTable {
     sessions: HashMap<SessionId, Entry>,
-    /// By [`Entry::indexed_ms`]. Only an eviction updates it, so that a lookup needs no write lock.
+    /// Orders each holder's sessions by [`Entry::indexed_ms`]. A lookup leaves this index stale, so
+    /// that it needs no write lock. An eviction corrects the entries that it visits.
     by_use: BTreeSet<(Holder, InstantMs, SessionId)>,
     by_credential: BTreeSet<(Credential, SessionId)>,
 }

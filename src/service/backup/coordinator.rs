@@ -168,6 +168,7 @@ fn find_leaders(node: &Node) -> Result<Vec<Source>, Problem> {
             )
         };
         let node_id = node.cluster.leader(group).ok_or_else(no_leader)?.node_id;
+        // One source per node. Only the injected fault makes it one per group.
         let key = (node_id, Fault::SkipBackupBarrier.is_on().then_some(group));
         let new_source =
             || Source { node_id, snapshot_id: random::new_rng().random(), groups: Vec::new() };
@@ -261,7 +262,7 @@ fn send<'a>(
         let timed_out = |_| Err(Problem::overloaded("no response in time", NO_RESPONSE_RETRY));
         let result = timeout(time_limit, response).await.unwrap_or_else(timed_out);
         result.map_err(|problem| {
-            // A node's own errors name the shard.
+            // Name a shard only for `Overloaded`. The node's other errors already name theirs.
             let text = match problem.code {
                 Code::Overloaded => format!(
                     "node {node_id}, the leader of shard {}: {}",

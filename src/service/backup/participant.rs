@@ -143,6 +143,7 @@ impl Participant {
             if !read.after.starts_with(from.as_ref()) {
                 return Err(Problem::invalid("after", format!("not a cursor of shard {group}")));
             }
+            // Appending a zero byte gives the first key after the cursor.
             from = Key::from_stored(read.after.to_vec()).join(&[0]);
         }
         let permit = self.read_permits.clone().acquire_owned().await;

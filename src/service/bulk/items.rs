@@ -155,9 +155,9 @@ impl Items<'_> {
             return job.may_control && job.ended_ms == 0 && !job.cancelling;
         }
         // Once it has finished, such a job is retried only through its run or its parent.
-        let is_owned = !job.run_id.is_empty() || !job.parent.is_empty();
+        let has_run_or_parent = !job.run_id.is_empty() || !job.parent.is_empty();
         let ended_ms = match job.state() {
-            job::State::Failed | job::State::Cancelled if !is_owned => Some(job.ended_ms),
+            job::State::Failed | job::State::Cancelled if !has_run_or_parent => Some(job.ended_ms),
             job::State::Retrying if job.due_ms > self.node.clock.now_ms() => {
                 job.attempts.first().map(|attempt| attempt.ended_ms)
             }

@@ -88,6 +88,7 @@ async fn run_round(service: &Arc<Service>) -> Result<(), Problem> {
         let Some(next_key) = next_key else { break };
         after_key = Some(next_key);
     }
+    // Keep only the change of each namespace that has waited longest.
     runnable_changes.sort_by_key(|(owner, updated_ms, _)| (owner.namespace, *updated_ms));
     runnable_changes.dedup_by_key(|(owner, ..)| owner.namespace);
     for (owner, _, number) in runnable_changes {
@@ -131,7 +132,8 @@ fn needs_second_pass(BulkChange { spec, progress, .. }: &BulkChange) -> bool {
     let stops_dispatch = spec.resource == BulkResource::Tasks
         && matches!(spec.action, BulkAction::Cancel | BulkAction::Pause)
         && !spec.dry_run;
-    stops_dispatch && !progress.cursor.is_empty() && !progress.is_second_pass
+    let has_several_pages = !progress.cursor.is_empty();
+    stops_dispatch && has_several_pages && !progress.is_second_pass
 }
 
 fn is_transient(problem: &Problem) -> bool {

@@ -35,6 +35,7 @@ pub(crate) async fn start(
     let spec = build_spec(&service.node, session, &request)?;
     let key =
         if request.idempotency_key.is_empty() { random_hex(16) } else { request.idempotency_key };
+    // The change's number comes from the key, so a repeated request finds the same change.
     let number = u64::from_be_bytes(
         *IdempotencyHash::new(caller.owner, &key)?.0.first_chunk().expect("8 of 16 bytes"),
     );

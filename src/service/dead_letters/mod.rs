@@ -135,11 +135,11 @@ impl Filter {
 
     /// The index entries of the key, or else of the first label, or else of the access scope.
     fn ranges(&self, node: &Node, groups: &[GroupId]) -> Result<Vec<ShardRange>, StoreError> {
-        let kinds: &[bool] = if self.tasks_only { &[false] } else { &[false, true] };
+        let is_job_values: &[bool] = if self.tasks_only { &[false] } else { &[false, true] };
         let by_label = groups.iter().flat_map(|&group| {
             let all =
                 table::DeadLetterByLabel::range(group).namespace(self.access_scope.namespace());
-            kinds.iter().map(move |&is_job| (group, all.clone().of_job(is_job)))
+            is_job_values.iter().map(move |&is_job| (group, all.clone().of_job(is_job)))
         });
         if !self.key.is_empty() {
             let label = key_as_label(&self.key);

@@ -142,12 +142,13 @@ pub(crate) async fn read(
     // The cursor can have more shards than this node knows of yet. They are passed on unchanged.
     let mut cursors = decode_cursor(&request.cursor, namespace)?;
     let since_ms = settings(node)?.feeds.get(&namespace).map(|feed| feed.since_ms);
-    // Gives the lag of a shard that the cursor lacks, for as long as it is unavailable. The shard
-    // was added after the last read, unless this is the first read.
+    // The cursor lacks a shard on the first read, or if the shard was added after the last read.
+    // While such a shard is unavailable, its lag is measured from this time.
     let last_read_ms = cursors.iter().map(|cursor| cursor.read_until_ms).min();
     let read_until_ms = last_read_ms.or(since_ms).unwrap_or_else(|| node.clock.now_ms());
     let start = Cursor { read_until_ms, ..Cursor::default() };
     let mut shards = Vec::new();
+    // Empty shares, for the first round.
     let mut probes = Vec::new();
     for (shard, group) in node.router.all_shards().enumerate() {
         if shard == cursors.len() {

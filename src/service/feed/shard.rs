@@ -35,6 +35,7 @@ pub(crate) async fn handle(
         node.proposer.submit_and_wait(group, proposal).await?;
         return Ok(ShardFeedResponse::default());
     }
+    // A request for no records only asks for the backlog, which is a short read.
     let response = if request.limit == 0 {
         node.read_record(session.caller.holder(), || read(node, session, group, &request)).await?
     } else {

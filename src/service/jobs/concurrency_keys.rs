@@ -30,8 +30,9 @@ use crate::problem::Problem;
 use crate::routing::pages::page_budget;
 use crate::system_replica;
 
-/// Maximum number of keys that a list examines per partition. Among more keys than this whose
-/// backlogs are within a factor of two, the list may miss the longest.
+/// Maximum number of keys that a list examines per partition. Keys are indexed by *rank*, which
+/// orders their backlogs only to within a factor of two. If more keys than this share a rank, the
+/// list may miss the longest backlog.
 const SCANNED_KEYS_MAX: usize = 10_000;
 const REMOVAL_BATCH_SIZE: usize = 512;
 
@@ -70,10 +71,10 @@ pub(crate) async fn list(
     }
     let queue = find_queue(&service.node, session, &request.name, &request.key).await?;
     let mut budget = page_budget(&service.node, request.limit);
-    let only = partition_of_key(&request.key, queue.settings.partitions);
+    let key_partition = partition_of_key(&request.key, queue.settings.partitions);
     let mut keys = Vec::new();
     // One partition at a time, so that only two pages are in memory.
-    for number in only.map_or(0..queue.settings.partitions, |number| number..number + 1) {
+    for number in key_partition.map_or(0..queue.settings.partitions, |number| number..number + 1) {
         let action = Action::ListKeys(request.clone());
         keys.extend(queue.call(&service.node, session, number, action).await?.keys);
         keep_longest(&mut keys, budget.items);
@@ -168,6 +169,7 @@ pub(super) fn read(
         let needed = ranked.iter().take_while(|(key, ())| key.rank <= rank_max);
         let found = needed.filter_map(|(key, ())| read_key(key.hash).transpose());
         rows = found.collect::<Result<_, StoreError>>()?;
+        // Add some keys that have no rank, and so are not in that index.
         let mut all = table::ConcurrencyKey::range(group).partition(partition);
         let others = all.scan(&node.store, 2 * limit)?.into_iter().map(|(_, row)| row);
         rows.extend(others.filter(|row| row.rank().is_none()));

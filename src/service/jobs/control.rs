@@ -61,8 +61,8 @@ pub(crate) async fn retry(
     .await;
 }
 
-/// A finished job counts as one of its owner's tasks again. No bytes are reserved, because the
-/// job's bytes kept counting against the quota.
+/// Reserves quota to retry a finished job, which then counts as one of its owner's tasks again. No
+/// bytes are reserved, because the job's bytes kept counting against the quota.
 pub(crate) async fn reserve_retry(
     service: &Service,
     owner: Owner,
@@ -144,7 +144,8 @@ async fn validate_update(
     let mut reservation = QuotaReservation::unlimited();
     if let Some(job) = find(node, id, access_scope)? {
         let group = node.group_of(id);
-        // The shard rejects this too, but its conflicts are reported as `too_late`.
+        // The shard rejects this too, but its rejection would reach the client as `too_late`
+        // instead of `conflict`.
         if change.due.is_some() && job.suspension() == Suspension::Indefinite {
             return Err(rejection_to_problem(JobRejection::Suspended, group));
         }

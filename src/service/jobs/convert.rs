@@ -126,7 +126,8 @@ pub(crate) fn job_from_proto(
     })
 }
 
-/// Takes the result of [`crate::references::prepare_dead_letter`].
+/// The dead-letter URL to store, if any. `dlq` must have been through
+/// [`crate::references::prepare_dead_letter`].
 pub(super) fn stored_dead_letter(dlq: proto::DlqPolicy) -> Option<String> {
     (!dlq.destination.is_empty()).then_some(dlq.destination)
 }

@@ -57,7 +57,7 @@ pub(crate) fn read_part(
 ) -> Result<Part<GroupJobFailuresResponse>, Problem> {
     let mut filter = request.filter.clone().unwrap_or_default();
     filter.next_token.clear();
-    // Any bound restricts the scan to failed and retrying jobs.
+    // A nonzero `failed_after_ms` restricts the scan to failed and retrying jobs.
     filter.failed_after_ms = filter.failed_after_ms.max(1);
     let mut counts = GroupCounts::new([]);
     let mut count = 0;

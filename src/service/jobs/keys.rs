@@ -99,12 +99,15 @@ pub(crate) async fn route(
     session: Arc<Session>,
     mut request: Box<Payload>,
 ) -> AnyResponse {
-    // The job that has started may be waiting for the signal, and its replacement for that job.
+    // A signal goes to the job that has started, not to its replacement. That job may be waiting
+    // for the signal, while the replacement waits for the job.
     let is_signal = matches!(*request, Payload::SignalJobRequest(_));
     let target = if is_signal { KeyTarget::Started } else { KeyTarget::Latest };
     let field = job_key_in(&mut request).expect("the request has a key");
     let (id, miss) = match Box::pin(resolve(&node, &session, field.clone(), target)).await {
-        // The shard must record the miss, or a late copy could act on the next job with this key.
+        // No job has the key. Send the request anyway, with an unused ID, so that the shard records
+        // `NotFound` under the request ID. Otherwise a late copy of the request could act on the
+        // next job with this key.
         Err(miss) if miss.code == Code::NotFound && session.request_id.is_some() => {
             (unused_id(&node, &session, field)?, Some(miss))
         }

@@ -110,7 +110,8 @@ fn validate_finish(
         log_tail: log_tail.slice(log_tail.len().saturating_sub(STORED_LOG_TAIL_BYTES_MAX)..),
         stack: truncate_utf8(stack, STORED_STACK_BYTES_MAX),
     };
-    // An outcome is never rejected, but a small job could retain a hundred attempts with output.
+    // A quota never rejects an outcome, but a small job could retain a hundred attempts with
+    // output. If the namespace is far over its quota, only a completion keeps its output.
     let namespace = Owner::whole_namespace(session.caller.owner.namespace);
     if report != Report::Complete && service.quotas.is_far_over_quota(namespace) {
         error = truncate_utf8(error, OVER_QUOTA_ERROR_BYTES_MAX) + " (output omitted: over quota)";

@@ -195,7 +195,8 @@ fn candidates<'a>(
     labels: &[LabelFilter],
     partitions: &Partitions,
 ) -> Result<Candidates<'a>, Problem> {
-    // A position starts with the inverted creation time.
+    // The first position of the jobs that were created before `at_ms`. A position starts with the
+    // 48-bit creation time, inverted so that the newest job sorts first.
     let created_before = |at_ms: InstantMs| (!(at_ms.min(1 << 48) - 1)).to_be_bytes()[2..].to_vec();
     let mut from = page_start(INDEX, &request.next_token)?;
     if request.created_before_ms > 0 {
@@ -349,7 +350,8 @@ fn has_error(job: &JobRow, text: &str) -> bool {
         || job.failure().is_some_and(|failure| failure.text.contains(text))
 }
 
-/// A bound of 0 is absent. A time of 0 has not come yet, and is within no bound.
+/// A bound of 0 means no bound. An `at_ms` of 0 means that the event has not happened, and matches
+/// only if there are no bounds.
 fn is_within(at_ms: InstantMs, after_ms: InstantMs, before_ms: InstantMs) -> bool {
     at_ms >= after_ms && (before_ms == 0 || (1..before_ms).contains(&at_ms))
 }

@@ -37,6 +37,8 @@ const DEADLINE_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 const LOOK_AHEAD_MS: u64 = 2_000;
 const WORKER_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 const TRIM_INTERVAL: Duration = Duration::from_secs(5);
+/// A partition is trimmed again at once if a trim has removed at least this many jobs.
+const TRIM_AGAIN_JOBS_MIN: u64 = 100;
 const SCAN_BATCH_ROWS: usize = 512;
 /// Tenants choose the number and size of workers' rows. They are therefore read in small batches,
 /// and the pause after a batch is this many times its duration.
@@ -115,7 +117,8 @@ async fn handle_deadlines(
         DeadlineKind::Lease | DeadlineKind::Expiry => service.node.clock.now_ms(),
     };
     let until_ms = now_ms + LOOK_AHEAD_MS;
-    // The scans have passed over the deadlines of a suspended namespace.
+    // Scans skip the deadlines of a suspended namespace. So after any namespace has resumed, forget
+    // the lower bounds and scan from the start.
     let resumes = service.node.suspensions().resumes();
     if service.tracker.resumes.swap(resumes, Ordering::AcqRel) != resumes {
         service.tracker.deadlines.lock().clear();
@@ -167,6 +170,7 @@ async fn handle_deadlines_in_range(
             match reply? {
                 JobReply::Job { job, .. } => {
                     events::report_state_change(node, id, &job);
+                    // `is_expired` is about the job's own expiry. Otherwise it was the lease's.
                     if !job.is_expired {
                         node.metrics.job_leases_expired.inc();
                         spans::end_attempt(node, id, &job);
@@ -230,7 +234,10 @@ async fn trim(node: &Arc<Node>, group: GroupId) -> Result<(), Problem> {
             // Trim the partition again only if this request removed many jobs. On a busy queue, a
             // few more jobs always expire during a trim, so a loop that ran until none were left
             // would never finish.
-            if matches!(propose_and_wait(node, group, request).await?, JobReply::Changed(100..)) {
+            if matches!(
+                propose_and_wait(node, group, request).await?,
+                JobReply::Changed(TRIM_AGAIN_JOBS_MIN..)
+            ) {
                 pending_partitions.insert(partition, retention);
             }
         }
@@ -358,11 +365,10 @@ async fn expire_worker(
     action: WorkerAction,
 ) -> Result<(), Problem> {
     let was_alive = action != WorkerAction::Prune;
-    if propose_and_wait(node, GroupId::SYSTEM, JobRequest::Worker(owner, id.clone(), action))
-        .await?
-        == JobReply::Changed(1)
-        && was_alive
-    {
+    let request = JobRequest::Worker(owner, id.clone(), action);
+    let is_applied =
+        propose_and_wait(node, GroupId::SYSTEM, request).await? == JobReply::Changed(1);
+    if is_applied && was_alive {
         tracing::warn!(
             worker = %id,
             namespace = node.directory.namespace_label(owner.namespace),

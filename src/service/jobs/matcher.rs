@@ -13,8 +13,12 @@
 //! longer be waiting. So the matcher first wakes one peek. If jobs are still unclaimed after a
 //! short delay, it wakes two, then four, and so on.
 //!
-//! Thousands of idle workers start a round with every poll that arrives or times out. Such a round
-//! must not examine the other waiting polls.
+//! Every poll that arrives or times out starts a round. With thousands of idle workers, such a
+//! round must not examine the other waiting polls (see [`WaitingPolls::first_unchecked`]).
+//!
+//! Ready jobs are grouped into *lanes* (see [`super::ready`]). If not all lanes fit into memory,
+//! the matcher works in *turns*: it loads as many as fit, serves them for a while, and then loads
+//! the next ones.
 
 use std::collections::btree_map::RangeMut;
 use std::collections::{BTreeMap, BTreeSet, HashSet};
@@ -79,7 +83,8 @@ const LANES_PER_READ: usize = 256;
 const TURN_FACTOR: u32 = 10;
 /// Maximum time between rounds. It also bounds how long a loss of leadership goes unnoticed.
 const ROUND_INTERVAL_MAX: Duration = Duration::from_millis(250);
-/// A slower round is a stall, which earns no longer burst under a rate limit.
+/// Upper bound for [`PartitionContext::round_ms`], so that a stalled round does not allow a large
+/// burst under a rate limit.
 const ROUND_MS_MAX: u64 = 500;
 /// After waking peeks, the matcher gives their workers this long to claim jobs before it wakes
 /// more.
@@ -192,9 +197,10 @@ struct Matcher {
     ready: ReadyJobs,
     /// Covers [`MATCHER_BYTES`] and `ready`.
     memory: Permit,
-    /// The row of a lane or delayed job at which the next load starts, and the earliest time for
-    /// that load.
-    next_turn: (Key, Instant),
+    /// The row of a lane or delayed job at which the next turn starts loading.
+    next_turn_key: Key,
+    /// The earliest time for the next turn.
+    next_turn_at: Instant,
     polls: WaitingPolls,
     /// Size of the jobs that the current round may still claim. The other jobs wait for a later one.
     round_bytes_left: u64,
@@ -205,8 +211,10 @@ struct Matcher {
     now_ms: InstantMs,
     /// Includes the current round's claims. Read only if the queue has limits.
     usage: ClaimUsage,
-    /// How many peeks to wake next, and the earliest time to wake them.
-    next_peeks: (usize, Instant),
+    /// How many peeks to wake next. Above 1 only if the last attempt woke some.
+    peeks_to_wake: usize,
+    /// The earliest time to wake them.
+    next_peeks_at: Instant,
     /// Whether delivery may be paused. Each round checks until it is not. A shard becomes paused
     /// only at startup or when its slots change, which stops its matchers.
     is_shard_paused: bool,
@@ -285,7 +293,8 @@ pub(crate) async fn close_claim(
     context.respond(reply, 0)
 }
 
-/// Several partitions of a poll may be in the same shard.
+/// The ID of a poll's claim in one partition. It includes the partition, because several partitions
+/// of a poll may be in the same shard.
 fn claim_id(poll_id: &[u8], partition: Partition) -> IdempotencyHash {
     IdempotencyHash::of(&[poll_id, &codec::encode(Format::OLDEST, &partition)])
 }
@@ -327,13 +336,15 @@ async fn serve(
         context,
         ready: ReadyJobs::default(),
         memory,
-        next_turn: (first_turn, started),
+        next_turn_key: first_turn,
+        next_turn_at: started,
         polls: WaitingPolls::default(),
         round_bytes_left: 0,
         next_full_round: started,
         now_ms: 0,
         usage: ClaimUsage::default(),
-        next_peeks: (1, started),
+        peeks_to_wake: 1,
+        next_peeks_at: started,
         is_shard_paused: true,
     };
     blocking::in_place(|| matcher.load())?;
@@ -394,7 +405,7 @@ impl Matcher {
     /// Loads as many lanes with due jobs as fit, starting where the previous load stopped.
     fn load(&mut self) -> Result<(), StoreError> {
         let started = Instant::now();
-        let first = self.next_turn.0.clone();
+        let first = self.next_turn_key.clone();
         let now_ms = self.context.node.clock.now_ms();
         self.ready = ReadyJobs::default();
         self.ready.next_delayed_ms = self.context.next_delayed_ms(now_ms)?;
@@ -408,12 +419,13 @@ impl Matcher {
         let job = |key: table::DelayedJob, row: DelayedRow| {
             (Key::delayed_job(group, partition, key.position).into(), row.lane, row.spec)
         };
+        // Load from `first` to the end, then wrap around. Stop at the first lane that does not fit.
         let _ = self.load_lanes(lanes.clone().start_at(first.clone()), lane)?
             && self.load_lanes(delayed.clone().start_at(first.clone()), job)?
             && self.load_lanes(lanes.end_before(first.clone()), lane)?
             && self.load_lanes(delayed.end_before(first), job)?;
         self.charge_memory();
-        self.next_turn.1 = started + ROUND_INTERVAL_MAX.max(started.elapsed() * TURN_FACTOR);
+        self.next_turn_at = started + ROUND_INTERVAL_MAX.max(started.elapsed() * TURN_FACTOR);
         Ok(())
     }
 
@@ -428,7 +440,7 @@ impl Matcher {
             for (key, row) in range.scan(&self.context.node.store, LANES_PER_READ)? {
                 let (key, lane, spec) = lane_of(key, row);
                 if !self.ready.load_lane(lane, spec, &self.context)? {
-                    self.next_turn.0 = key;
+                    self.next_turn_key = key;
                     return Ok(false);
                 }
             }
@@ -463,6 +475,7 @@ impl Matcher {
         Ok(())
     }
 
+    /// Why the partition's limits allow no claim now, if they do not.
     fn block(&self) -> Option<Block> {
         self.context.partition_limits().block(&self.usage, self.now_ms)
     }
@@ -474,6 +487,10 @@ impl Matcher {
             && !self.context.node.suspensions().contains(self.context.partition.namespace)
     }
 
+    fn is_waking_peeks(&self) -> bool {
+        self.peeks_to_wake > 1
+    }
+
     fn next_round(&self) -> Instant {
         let now = Instant::now();
         let Some(&(first_deadline, _)) = self.polls.by_deadline.first() else {
@@ -482,7 +499,7 @@ impl Matcher {
         let unblocked_ms = self.block().and_then(Block::until_ms).unwrap_or(InstantMs::MAX);
         let wake_ms = self.ready.next_wake_ms().min(unblocked_ms);
         let wake_at = now + self.context.node.clock.until(wake_ms).min(ROUND_INTERVAL_MAX);
-        let wake_peeks_at = if self.next_peeks.0 > 1 { self.next_peeks.1 } else { wake_at };
+        let wake_peeks_at = if self.is_waking_peeks() { self.next_peeks_at } else { wake_at };
         first_deadline.min(self.next_full_round).min(wake_at).min(wake_peeks_at)
     }
 
@@ -490,7 +507,7 @@ impl Matcher {
         if self.is_shard_paused {
             self.is_shard_paused = self.context.node.is_shard_paused(self.context.group)?;
         }
-        let is_turn_over = self.ready.lane_count() == 0 || self.next_turn.1 <= Instant::now();
+        let is_turn_over = self.ready.lane_count() == 0 || self.next_turn_at <= Instant::now();
         if self.ready.needs_reload() && is_turn_over {
             blocking::in_place(|| self.load())?;
         }
@@ -534,6 +551,7 @@ impl Matcher {
         });
         let outcomes = join_all(claims).await;
         let round_ms = self.context.node.clock.now_ms().saturating_sub(now_ms).min(ROUND_MS_MAX);
+        // Track the recent peak, which decays by a quarter in each round.
         self.context.round_ms = round_ms.max(self.context.round_ms * 3 / 4);
         outcomes.into_iter().collect()
     }
@@ -579,8 +597,7 @@ impl Matcher {
             let reserved = self.ready.is_reserved(&poll.offer.worker);
             let _ = poll.responder.send(Ok(PartitionResponse { reserved, ..Default::default() }));
         }
-        let is_waking_peeks = self.next_peeks.0 > 1;
-        let matches_none = self.may_claim() && assignments.is_empty() && !is_waking_peeks;
+        let matches_none = self.may_claim() && assignments.is_empty() && !self.is_waking_peeks();
         polls.first_unchecked = if matches_none { polls.next_number } else { 0 };
         self.polls = polls;
         Ok(assignments)
@@ -678,24 +695,24 @@ impl Matcher {
         now: Instant,
         unmatched_offers: &mut UnmatchedOffers,
     ) -> Result<(), StoreError> {
-        let (count, not_before) = self.next_peeks;
         let mut woken = Vec::new();
-        if self.may_claim() && not_before > now {
+        if self.may_claim() && self.next_peeks_at > now {
             return Ok(());
         }
         // Wake the newest peeks first, because they are the least likely to have been abandoned.
         for (key, poll) in polls.unchecked(true).rev() {
-            if woken.len() == count || !self.may_claim() {
+            if woken.len() == self.peeks_to_wake || !self.may_claim() {
                 break;
             }
             if self.has_job_for(poll, unmatched_offers)? {
                 woken.push(*key);
             }
         }
+        // A peek is woken by making it time out.
         for key in &woken {
             polls.shorten(*key, now);
         }
-        self.next_peeks =
+        (self.peeks_to_wake, self.next_peeks_at) =
             if woken.is_empty() { (1, now) } else { (woken.len() * 2, now + PEEK_WAKE_DELAY) };
         Ok(())
     }
@@ -767,8 +784,8 @@ impl PartitionContext {
         self.respond(HELD_REPORTS.scope(poll.reports.clone(), reply).await?, waited_ms)
     }
 
-    /// Builds the leases for a claim's reply. They have lasted at least since `waited_ms` after the
-    /// request arrived.
+    /// Builds the leases for a claim's reply. `waited_ms` is how long the request had waited before
+    /// the claim was proposed.
     fn respond(&self, reply: JobReply, waited_ms: u64) -> Result<PartitionResponse, Problem> {
         let Self { node, group, queue, number, .. } = self;
         let (mut claimed, is_closed) = match reply {

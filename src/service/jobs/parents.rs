@@ -1,7 +1,7 @@
 //! Looks up the parents of finished jobs and runs, which are kept for as long as a parent may need them.
 //!
-//! The child's leader asks whenever the child's retention has passed. A parent therefore sends no
-//! message when it ends, and none can be lost.
+//! The child's leader looks up the parent whenever the child's retention has passed. A parent
+//! therefore sends no message when it ends, and none can be lost.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

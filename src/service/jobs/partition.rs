@@ -300,7 +300,8 @@ async fn purge(
                 node.proposer.limiter().run(partition.namespace, WorkKind::Purge, page).await?
             {
                 purged += count;
-                // Wait for pending notifications, such as those of the jobs that were just cancelled.
+                // A finished job is skipped while its notification is pending, for example if it
+                // was just cancelled. Wait briefly, and purge the same page again.
                 let has_skipped = state.has_ended() && count < rows.len() as u64;
                 if has_skipped && started.elapsed() < PURGE_TIME_LIMIT {
                     tokio::time::sleep(PURGE_TIME_LIMIT / 50).await;

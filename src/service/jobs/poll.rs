@@ -9,11 +9,11 @@
 //! No peek is needed if the poll covers only one partition and this node leads that partition. In
 //! that case the claim itself waits for a job.
 //!
-//! Every claim carries the poll's request ID, which this node makes up if the worker has sent none.
-//! Whoever misses a response *closes* the ID in the partitions that may have it. That returns the
-//! jobs that were leased under the ID, and prevents a claim that is still on its way. This node
-//! does so if a partition's leader fails, and a worker by repeating its poll, on any node. A repeat
-//! claims nothing, so all copies of a poll have the same result.
+//! Every claim carries the poll's request ID, which this node generates if the worker sent none. If
+//! a response is lost, the ID is *closed* in the partitions that may have seen it. Closing responds
+//! with the leases that were granted under the ID, and blocks any claim that is still in flight.
+//! This node closes the ID if a partition's leader fails. A worker closes it by repeating its poll,
+//! on any node. A repeat claims nothing, so all copies of a poll have the same result.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -130,7 +130,8 @@ impl Claimer {
         }
     }
 
-    /// Returns `None` if the shard has stopped, or has no leader by `deadline`.
+    /// Closes the request ID for a repeated poll, and returns the leases granted under it. Returns
+    /// `None` if the shard has stopped, or has no leader by `deadline`.
     async fn repeat(self, deadline: Instant) -> Result<Option<Vec<Lease>>, Problem> {
         let node = &self.service.node;
         let group = node.slots().group_of(self.target.partition.slot);
@@ -139,13 +140,13 @@ impl Claimer {
                 Ok(Ok(response)) => return Ok(Some(response.leases)),
                 Ok(Err(problem)) if problem.code == Code::NotFound => return Ok(Some(Vec::new())),
                 Ok(Err(problem)) if !problem.is_not_leader() => {
-                    return Err(unknown_claim(&problem.text));
+                    return Err(unknown_outcome(&problem.text));
                 }
                 _ if Instant::now() < deadline => tokio::time::sleep(RETRY_DELAY).await,
                 _ if node.cluster.is_cut_off(group) || node.cluster.leader(group).is_none() => {
                     break;
                 }
-                _ => return Err(unknown_claim(NO_RESPONSE)),
+                _ => return Err(unknown_outcome(NO_RESPONSE)),
             }
         }
         Ok(None)
@@ -157,7 +158,7 @@ impl Claimer {
     }
 }
 
-fn unknown_claim(reason: &str) -> Problem {
+fn unknown_outcome(reason: &str) -> Problem {
     Problem::maybe_done(format!("the poll may have claimed jobs, so repeat it: {reason}"))
 }
 
@@ -416,7 +417,8 @@ impl ActivePoll {
                 Ok(response) => response,
                 // The queue was deleted, but this node has not applied the deletion yet.
                 Err(problem) if problem.code == Code::NotFound => continue,
-                // The worker's repeat must find the leases of no other partition.
+                // This partition may have granted leases. End the poll without trying the others,
+                // because the worker's repeat recovers the leases of only one partition.
                 Err(problem)
                     if problem.code == Code::MaybeDone && self.session.request_id.is_some() =>
                 {
@@ -454,7 +456,7 @@ impl ActivePoll {
         if !queues.iter().all(is_known) {
             system_replica::catch_up(&node)
                 .await
-                .map_err(|problem| unknown_claim(&problem.text))?;
+                .map_err(|problem| unknown_outcome(&problem.text))?;
         }
         let mut targets = self.targets(queues)?;
         // Close the ID also where the first job of a missing queue would go.
@@ -470,7 +472,7 @@ impl ActivePoll {
         let _permit = budget
             .acquire_within(self.session.caller.holder(), amount, REPEAT_TIMEOUT)
             .await
-            .map_err(|exhausted| unknown_claim(&Problem::from(exhausted).text))?;
+            .map_err(|exhausted| unknown_outcome(&Problem::from(exhausted).text))?;
         let deadline =
             Instant::now() + node.cluster.network().failover_timeout().extend(REPEAT_TIMEOUT);
         let mut repeats: FuturesUnordered<_> =
@@ -489,7 +491,7 @@ impl ActivePoll {
             Some(problem) => Err(problem),
             // Leases in an unavailable shard are given up, so that the worker can use the others.
             None if is_any_available => Ok(Vec::new()),
-            None => Err(unknown_claim("no partition has a leader")),
+            None => Err(unknown_outcome("no partition has a leader")),
         }
     }
 
@@ -534,7 +536,7 @@ impl ActivePoll {
                 .await;
         response.ok().and_then(Result::ok).unwrap_or_else(|| {
             Err(match self.session.request_id {
-                Some(_) => unknown_claim(NO_RESPONSE),
+                Some(_) => unknown_outcome(NO_RESPONSE),
                 None => Problem::overloaded(NO_RESPONSE, RETRY_DELAY),
             })
         })
@@ -546,7 +548,8 @@ impl ActivePoll {
         let session = self.session.clone();
         let is_local = self.route(&target) == Route::Local;
         let key = (self.worker.clone(), target.partition, self.offered(&target, &self.free));
-        let action = self.request(&target, 0, millis(WAIT_SLICE));
+        let no_slots = 0;
+        let action = self.request(&target, no_slots, millis(WAIT_SLICE));
         let peek = async move {
             if target.queue.call(&service.node, &session, target.number, action).await.is_err() {
                 tokio::time::sleep(RETRY_DELAY).await;

@@ -201,7 +201,9 @@ pub(crate) async fn delete(
     };
     let command =
         JobRequest::DeleteQueue(owner.namespace, queue.name, queue.version, Box::new(entry));
-    if propose_and_wait(&service.node, GroupId::SYSTEM, command).await? != JobReply::Changed(1) {
+    let is_deleted =
+        propose_and_wait(&service.node, GroupId::SYSTEM, command).await? == JobReply::Changed(1);
+    if !is_deleted {
         let text = format!(
             "queue '{name}' was used or changed during the deletion; stop its producers and retry"
         );

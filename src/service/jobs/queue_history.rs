@@ -83,6 +83,7 @@ pub(super) async fn sample(
     group: GroupId,
     sampled_minutes: &SampledMinutes,
 ) -> Result<(), Problem> {
+    // The hour's history has one point per minute.
     let minute_ms = HistoryPeriod::HOUR.interval_start(node.clock.now_ms() + SAMPLE_LEAD_MS);
     let previous_ms = sampled_minutes.lock().insert(group, minute_ms);
     if previous_ms == Some(minute_ms) || node.is_shard_paused(group)? {
@@ -166,7 +167,8 @@ pub(super) fn read(
 ) -> Result<Vec<QueueHistoryPoint>, StoreError> {
     let partition = queue.partition(number);
     let now_ms = request.now_ms;
-    // In this order, activity that moves between the rows is never counted twice.
+    // Activity moves from the partition's row to the history's row. Read the history first, so that
+    // nothing is counted twice.
     let mut history = Key::queue_history(group, partition).read(&node.store)?.unwrap_or_default();
     if let Some(mut row) = Key::partition(group, partition).read(&node.store)? {
         let rows_max = QUEUE_ROWS_MAX / u32::from(queue.settings.partitions);
@@ -178,8 +180,10 @@ pub(super) fn read(
     }
     let period = history_period(request.period());
     let stored = if request.period() == Period::Day { history.day } else { history.hour };
-    let point = |age: u64| {
-        let at_ms = period.interval_start(now_ms).saturating_sub(age * period.interval_ms);
+    // An interval without a stored point has no activity, and the backlog of the last stored one.
+    let point = |intervals_ago: u64| {
+        let at_ms =
+            period.interval_start(now_ms).saturating_sub(intervals_ago * period.interval_ms);
         let latest = stored.iter().rfind(|point| point.at_ms <= at_ms).copied().unwrap_or_default();
         let activity = if latest.at_ms == at_ms { latest.activity } else { Default::default() };
         point_to_proto(QueuePoint { at_ms, activity, ..latest })

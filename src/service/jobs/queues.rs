@@ -90,8 +90,8 @@ async fn call_registry(
     catch_up(node, session.caller.owner.namespace, response.version).await
 }
 
-/// For a failure after a queue's new settings were stored. The text of `cause` may say that nothing
-/// was executed.
+/// The error for a failure after a queue's new settings were stored. It omits the text of `cause`,
+/// which may wrongly say that nothing was executed.
 pub(super) fn saved_but_not_in_effect(cause: Problem) -> Problem {
     Problem::maybe_done(format!(
         "the settings were saved, but may not be in effect on all partitions yet ({}); repeat \
@@ -189,7 +189,9 @@ pub(crate) async fn store(
             current.map_or(0, |queue| queue.version),
             settings,
         );
-        if propose_and_wait(node, GroupId::SYSTEM, request).await? == JobReply::Changed(1) {
+        let is_stored =
+            propose_and_wait(node, GroupId::SYSTEM, request).await? == JobReply::Changed(1);
+        if is_stored {
             return Ok(());
         }
     }

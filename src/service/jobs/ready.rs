@@ -152,8 +152,8 @@ impl ClientQueue {
     }
 }
 
-/// Predicts which claims the state machine will accept. It does not know the claims of the current
-/// round yet, so they are counted here.
+/// Predicts which claims the state machine will accept. The store does not show the claims of the
+/// current round yet, so they are counted here.
 #[derive(Default)]
 struct FlowControl {
     /// The limits of a concurrency key that has no overrides.
@@ -250,9 +250,10 @@ pub(super) struct ReadyJobs {
     /// The last round-robin position that was assigned. Lower positions are served first.
     last_sequence: u64,
     reservation: Option<Reservation>,
-    /// The number of reservations that have expired in a row, and the time before which no new
-    /// reservation may be made.
-    reservation_backoff: (u32, InstantMs),
+    /// The number of reservations that have expired in a row, up to [`DOUBLINGS_MAX`].
+    expired_reservations: u32,
+    /// No new reservation may be made before this time.
+    cooldown_until_ms: InstantMs,
 }
 
 impl ReadyJobs {
@@ -406,8 +407,8 @@ impl ReadyJobs {
             self.index_head(head);
         }
         if self.reservation.take_if(|reservation| reservation.until_ms <= now_ms).is_some() {
-            self.reservation_backoff =
-                ((self.reservation_backoff.0 + 1).min(DOUBLINGS_MAX), now_ms + RESERVATION_MS);
+            self.expired_reservations = (self.expired_reservations + 1).min(DOUBLINGS_MAX);
+            self.cooldown_until_ms = now_ms + RESERVATION_MS;
         }
         self.reservation
             .take_if(|reservation| reservation.polled_ms + RESERVATION_IDLE_MS <= now_ms);
@@ -514,20 +515,20 @@ impl ReadyJobs {
         let mut held_back = Vec::new();
         for (_, client_queue) in client_queues {
             let first = client_queue.first_unskipped(&offer.handlers);
-            let mut next_first = first;
+            let mut skip_until = first;
             let mut has_handler = false;
             'flows: for (sequence, flow) in client_queue.flows.range(first..) {
                 for head in &self.flows[flow].heads {
-                    let Lane { resources, jobs, .. } = &self.lanes[&head.1];
-                    if !offer.handlers.accepts(jobs[&head.0].handler) {
+                    let (position, lane_id) = head;
+                    let Lane { resources, jobs, .. } = &self.lanes[lane_id];
+                    if !offer.handlers.accepts(jobs[position].handler) {
                         continue;
                     }
                     has_handler = true;
-                    let fits = resources.fit_into(&offer.free)
-                        && !(is_reserved
-                            && (resources.cpu_millis > 0 || resources.memory_bytes > 0));
+                    let needs_resources = resources.cpu_millis > 0 || resources.memory_bytes > 0;
+                    let fits = resources.fit_into(&offer.free) && !(is_reserved && needs_resources);
                     let may_reserve = self.reservation.is_none()
-                        && (head.0.due_ms + RESERVE_AFTER_MS).max(self.reservation_backoff.1)
+                        && (position.due_ms + RESERVE_AFTER_MS).max(self.cooldown_until_ms)
                             <= self.now_ms;
                     if !(fits || may_reserve && resources.fit_into(&offer.capacity)) {
                         continue;
@@ -543,17 +544,17 @@ impl ReadyJobs {
                     self.reservation = Some(Reservation {
                         worker: offer.worker.clone(),
                         job: *head,
-                        until_ms: self.now_ms + (RESERVATION_MS << self.reservation_backoff.0),
+                        until_ms: self.now_ms + (RESERVATION_MS << self.expired_reservations),
                         polled_ms: self.now_ms,
                     });
                     is_reserved = true;
                 }
                 if !has_handler {
-                    next_first = sequence + 1;
+                    skip_until = sequence + 1;
                 }
             }
-            if next_first > first {
-                client_queue.skip(&offer.handlers, next_first);
+            if skip_until > first {
+                client_queue.skip(&offer.handlers, skip_until);
             }
             if found.is_some() {
                 break;
@@ -638,7 +639,8 @@ impl ReadyJobs {
         let flow = self.lanes[&head.1].flow;
         let due = self.flows.entry(flow).or_default();
         due.heads.insert(head);
-        // The new head may suit a worker that skips this flow. Moving the flow keeps that valid.
+        // The new head may suit a worker that skips this flow. So move the flow to the back of the
+        // round-robin order, where no worker skips it.
         if let Some(sequence) = due.sequence
             && self.clients[&(flow.priority, flow.client)].is_skipped(sequence)
         {
@@ -649,7 +651,8 @@ impl ReadyJobs {
 
     fn unindex_head(&mut self, flow: Flow, head: Head) {
         if self.reservation.take_if(|reservation| reservation.job == head).is_some() {
-            self.reservation_backoff = (0, 0);
+            self.expired_reservations = 0;
+            self.cooldown_until_ms = 0;
         }
         self.not_due.remove(&head);
         if self

@@ -233,7 +233,7 @@ pub(crate) async fn change_job<A: 'static>(
     };
     propose(node, node.group_of(id), request, move |reply| {
         respond(reply.map(to_response).map_err(|problem| match problem.code {
-            // These two conflict only with a job that has started or finished.
+            // A cancellation or update conflicts only with a job that has started or finished.
             Code::Conflict if is_cancel || is_update => Problem { code: Code::TooLate, ..problem },
             _ => problem,
         }))

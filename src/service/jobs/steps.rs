@@ -1,4 +1,6 @@
 //! Records and lists the durable steps of a job, and sends signals to it.
+//!
+//! A *call* is a step that starts a child job. The job that records it is the *parent*.
 
 use std::cell::LazyCell;
 use std::sync::Arc;
@@ -149,7 +151,8 @@ fn validate_steps(
         check_quota(service, job.owner)?;
         parent = Some((lease.id, job));
     }
-    // The arguments of a stored step are ignored, so they need not be valid any longer.
+    // The arguments of a stored step are ignored, so they need not be valid any longer. If a step
+    // is invalid but already settled, it is turned into a read of the stored step.
     let stored = LazyCell::new(|| match &parent {
         Some((_, job)) => Ok(job.steps.clone()),
         None => {
@@ -176,8 +179,8 @@ fn validate_steps(
     Ok((lease, steps, parent.filter(|_| has_calls).map(|(_, job)| job)))
 }
 
-/// Jobs may need steps and signals to finish, and so to free their quota. These are therefore
-/// accepted until the usage is twice the quota.
+/// Accepts steps and signals until the usage is twice the quota, because a job may need them to
+/// finish and free its quota.
 fn check_quota(service: &Service, owner: Owner) -> Result<(), Problem> {
     if owner.usage_owners().iter().any(|owner| service.quotas.is_far_over_quota(*owner)) {
         let text = "quota exceeded: the job's client or namespace uses more than twice its quota of \
@@ -430,7 +433,8 @@ pub(super) fn leased_steps(
     };
     let keys = (0..job.step_count()).map(|number| Key::job_step(group, id, number));
     let rows: Vec<_> = RowKey::read_many(keys, &node.store)?.into_iter().flatten().collect();
-    // Signals and children may have added results since the claim.
+    // The steps may have outgrown the size that the claim allowed for, because signals and children
+    // can add results.
     if rows.len() < steps.entries.len()
         || rows.iter().map(JobStepRow::bytes).sum::<u64>() > steps.bytes
     {

@@ -1,5 +1,9 @@
 //! Job submission: validating jobs, choosing their partitions, and storing them on each partition's
 //! leader.
+//!
+//! Clients submit jobs, and so do tasks (see [`TaskOrigin`]). A task may submit the same job again,
+//! and must then find the existing one, even if the queue's settings or the quotas would now reject
+//! it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -40,7 +44,10 @@ use crate::quotas::QuotaReservation;
 use crate::references::prepare_dead_letter;
 use crate::system_replica;
 
-fn check_all(
+/// The highest value of [`QueueSettings::priorities`].
+const PRIORITIES_MAX: u8 = 100;
+
+fn validate_jobs(
     node: &Node,
     session: &Session,
     queue: &QueueSettings,
@@ -95,6 +102,12 @@ pub(crate) struct TaskOrigin {
     pub next_occurrence_ms: Option<InstantMs>,
     /// Set if the job is a child job.
     pub call: Option<ParentCall>,
+}
+
+impl TaskOrigin {
+    fn is_cancellation(&self) -> bool {
+        self.waiter.is_none()
+    }
 }
 
 /// The request that stores `jobs` in one partition.
@@ -162,7 +175,7 @@ pub(crate) async fn submit(
     }
     // A cancellation task gives up if the queue is missing and cannot be created. This node's
     // replica may lag, so catch up before concluding that the queue is missing.
-    if origin.is_some_and(|origin| origin.waiter.is_none())
+    if origin.is_some_and(|origin| origin.is_cancellation())
         && Queue::find(&service.node, session.caller.owner.namespace, name)?.is_none()
     {
         system_replica::catch_up(&service.node).await?;
@@ -200,7 +213,7 @@ pub(crate) async fn submit(
     }
     // Validate all jobs before sending any. Otherwise one partition could store its jobs while
     // another rejects the request as invalid.
-    check_all(
+    validate_jobs(
         &service.node,
         session,
         &validation_settings(queue.settings.clone(), task),
@@ -246,7 +259,7 @@ async fn rejection_by_new_queue(
     jobs: Vec<proto::NewJob>,
     task: Option<ItemId>,
 ) -> Option<Result<Vec<JobCreated>, Problem>> {
-    let jobs = match check_all(
+    let jobs = match validate_jobs(
         &service.node,
         session,
         &validation_settings(QueueSettings::default(), task),
@@ -270,7 +283,10 @@ async fn rejection_by_new_queue(
 /// priority limit. The limit may have been lowered since the task first submitted the job, and a
 /// task that submits again must still find its existing job.
 fn validation_settings(settings: QueueSettings, task: Option<ItemId>) -> QueueSettings {
-    QueueSettings { priorities: if task.is_some() { 100 } else { settings.priorities }, ..settings }
+    QueueSettings {
+        priorities: if task.is_some() { PRIORITIES_MAX } else { settings.priorities },
+        ..settings
+    }
 }
 
 /// Links a job to the task that submits it. `is_ordered` and `has_retry` describe the queue.
@@ -283,12 +299,13 @@ fn set_origin(job: &mut NewJob, origin: TaskOrigin, is_ordered: bool, has_retry:
     job.spec.waiter = origin.waiter;
     job.spec.scheduled_for_ms = origin.call.map_or(origin.scheduled_for_ms, |_| 0);
     job.spec.retry_until_ms = origin.next_occurrence_ms.filter(|_| !has_retry);
-    job.is_precancelled = origin.waiter.is_none();
+    job.is_precancelled = origin.is_cancellation();
     job.is_ordered =
         is_ordered && job.spec.priority == 0 && job.spec.resources == Resources::default();
-    // Tasks that are overdue together submit their jobs in any order.
-    let is_own = origin.call.is_none() && origin.run.is_none();
-    if job.is_ordered && is_own && job.due_ms == 0 && job.delay_ms == 0 {
+    // Tasks that are overdue together submit their jobs in any order. To restore the order, make
+    // each job due when its task was. This does not apply to child jobs and workflow steps.
+    let is_from_plain_task = origin.call.is_none() && origin.run.is_none();
+    if job.is_ordered && is_from_plain_task && job.due_ms == 0 && job.delay_ms == 0 {
         job.due_ms = origin.scheduled_for_ms;
     }
 }
@@ -311,17 +328,19 @@ pub(crate) async fn store(
         let configured = service.node.retry_defaults(owner.namespace)?.job;
         settings.retry = configured.or(run.map(|_| Retry::COMMAND));
     }
-    // A task must still find its job from before the queue became ordered.
+    // A task must still find its job from before the queue became ordered. So if the job breaks the
+    // rules of an ordered queue, keep the error in `order_conflict`, and report it only if the job
+    // turns out to be new.
     let is_ordered = settings.ordered;
     let mut order_conflict = None;
     if is_ordered && let Some(origin) = origin {
-        if origin.waiter.is_some() {
+        if !origin.is_cancellation() {
             order_conflict =
-                check_all(&service.node, session, &settings, submission.jobs.clone()).err();
+                validate_jobs(&service.node, session, &settings, submission.jobs.clone()).err();
         }
         settings.ordered = false;
     }
-    let mut jobs = check_all(&service.node, session, &settings, submission.jobs)?;
+    let mut jobs = validate_jobs(&service.node, session, &settings, submission.jobs)?;
     let bytes = jobs.iter().map(NewJob::bytes).sum();
     let mut quota = if task.is_some() {
         QuotaReservation::unlimited()
@@ -334,7 +353,8 @@ pub(crate) async fn store(
         if let Some(origin) = origin {
             set_origin(job, origin, is_ordered, settings.retry.is_some());
         }
-        // This accepts a duplicate, but no new job.
+        // With `over_quota`, the state machine accepts a duplicate but rejects a new job. An order
+        // conflict needs the same, so it borrows the flag. Its own error is restored below.
         job.over_quota = reservation.is_err() || order_conflict.is_some();
         reservations.push(reservation);
     }
@@ -378,10 +398,10 @@ pub(crate) async fn store(
         (Err(JobRejection::OverQuota), Err(shortfall)) => {
             JobCreated::rejecting(Problem::from(shortfall))
         }
-        (Err(rejection), _) => JobCreated::rejecting(
-            (order_conflict.clone().filter(|_| rejection == JobRejection::OverQuota))
-                .unwrap_or_else(|| rejection_to_problem(rejection, group)),
-        ),
+        (Err(rejection), _) => JobCreated::rejecting(match &order_conflict {
+            Some(conflict) if rejection == JobRejection::OverQuota => conflict.clone(),
+            _ => rejection_to_problem(rejection, group),
+        }),
     });
     Ok(PartitionResponse { submitted: results.collect(), ..Default::default() })
 }

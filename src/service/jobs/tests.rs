@@ -410,7 +410,7 @@ fn stored_job_keys(fixture: &Fixture) -> Vec<StateKey> {
     let from = Key::first();
     let until = Key::group_range(GroupId(9)).1;
     let rows = fixture.test_node.node.store.scan_state(&from, &until, usize::MAX).unwrap();
-    // The tags of the rows of queues and jobs.
+    // A key's third byte is the tag of its table. These are the tables of queues and jobs.
     let job_rows = rows
         .iter()
         .filter(|(key, _)| matches!(key[2], 28..=42 | 71..=73 | 90..=94 | 97 | 98 | 113 | 114));
@@ -494,7 +494,7 @@ async fn purge_respects_namespace_limiter() {
 async fn unmatched_poll_gets_the_next_job_without_delay() {
     let fixture = Fixture::start(QueueSettings::default()).await;
     fixture.submit([NewJob { resources: cores(64), ..named("too-large") }]).await;
-    // With a second queue, the poll waits with a peek.
+    // With a second queue, the poll waits with a peek instead of a claim (see `jobs::poll`).
     for queues in [vec!["q".to_owned()], vec!["q".to_owned(), "other".to_owned()]] {
         for delay_ms in [0, 70, 0, 70] {
             let request = PollQueuesRequest { queues: queues.clone(), ..poll_request(1, 50_000) };
@@ -587,6 +587,7 @@ async fn queue_settings_are_enforced() {
     for _ in 0..4 {
         fixture.claim_one().await;
     }
+    // The queue was paused for 1 s, and five claims at two per second take 2 s more.
     assert!((2_900..3_050).contains(&started.elapsed().as_millis()), "{:?}", started.elapsed());
     let purged = fixture
         .test_node

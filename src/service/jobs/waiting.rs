@@ -1,4 +1,5 @@
-//! Explains why jobs wait. Everything here is computed from the store when it is asked for.
+//! Explains why jobs wait. Everything here is computed from the store on demand. See
+//! [`super::ready`] for *lanes* and *flows*.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::fmt::Display;
@@ -77,7 +78,8 @@ pub(crate) fn held_back(
     }
     Ok(causes.into_iter().max_by_key(|cause| {
         let is_paused = cause.reason() == Reason::Paused;
-        (is_paused, cause.reason() == Reason::Order, cause.until_ms == 0, cause.until_ms)
+        let has_no_known_end = cause.until_ms == 0;
+        (is_paused, cause.reason() == Reason::Order, has_no_known_end, cause.until_ms)
     }))
 }
 
@@ -85,7 +87,8 @@ fn behind(id: ItemId) -> WaitingOn {
     with_subject(waiting_on(Reason::Order, None, format!("job {id} must finish first")), "job", id)
 }
 
-/// The step that a suspended job waits for. Of several, a signal matters most to the reader.
+/// The step that a suspended job waits for. Of several, it prefers a wait for a signal, then a
+/// call, and then the step that ends first.
 fn pending_step(
     node: &Node,
     group: GroupId,
@@ -360,8 +363,8 @@ pub(crate) fn first_ready_ms(
 }
 
 /// Calls `visitor` with the first job of each of the partition's lanes, and reads about `rows_max`
-/// rows at most. The visitor returns a time, and lanes whose first job is due from then on may be
-/// skipped.
+/// rows at most. The visitor returns a cutoff time: lanes whose first job is due at or after it may
+/// be skipped.
 pub(crate) fn visit_lane_heads(
     node: &Node,
     group: GroupId,

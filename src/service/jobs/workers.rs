@@ -35,6 +35,7 @@ const TEXT_BYTES_MAX: usize = 128;
 /// Limits the names of a worker's handlers, each with 8 bytes of overhead.
 const HANDLERS_BYTES_MAX: usize = 16 * 1024;
 const STORED_JOB_IDS_MAX: usize = 256;
+const HEARTBEAT_INTERVAL_MS_DEFAULT: u64 = 10_000;
 
 pub(crate) fn read_worker(
     store: &Store,
@@ -169,7 +170,7 @@ fn profile_from_proto(profile: proto::WorkerProfile) -> Result<WorkerProfile, Pr
     let handlers_bytes = handlers.iter().map(|name| name.len() + 8).sum();
     check_field_size("handlers", handlers_bytes, HANDLERS_BYTES_MAX)?;
     let heartbeat_interval_ms = match heartbeat_interval_ms {
-        0 => 10_000,
+        0 => HEARTBEAT_INTERVAL_MS_DEFAULT,
         100..=600_000 => heartbeat_interval_ms,
         _ => return Err(Problem::invalid("heartbeat_interval_ms", "must be from 100 to 600000")),
     };

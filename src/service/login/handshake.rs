@@ -85,9 +85,9 @@ pub(super) async fn identify(
     from: &Origin,
     now_ms: InstantMs,
 ) -> Result<(Identity, u64), Problem> {
-    let found = verify(service, request, from, now_ms).await?;
-    let Err(problem) = resolve_namespace(&service.node, &found.0, &request.namespace) else {
-        return Ok(found);
+    let (identity, leader_applied_index) = verify(service, request, from, now_ms).await?;
+    let Err(problem) = resolve_namespace(&service.node, &identity, &request.namespace) else {
+        return Ok((identity, leader_applied_index));
     };
     // The namespace, or the client's role in it, may be new.
     system_replica::catch_up_after(&service.node, problem).await?;
@@ -111,7 +111,8 @@ fn verify<'a>(
                     budget.acquire_within(Holder::anonymous(address), 1, LOOKUP_WAIT).await?;
                 let token = tokens.identify(&request.token, now_ms).await;
                 if token.is_err() {
-                    // Spawned, because the caller could cancel this future by disconnecting.
+                    // Keep the permit for a while, to slow down a flood of invalid tokens. Spawned,
+                    // because the caller could cancel this future by disconnecting.
                     tokio::spawn(sleep(INVALID_TOKEN_DELAY).map(move |()| drop(permit)));
                 }
                 if token == Err(TokenError::UnknownKey) && tokens.may_lack_keys() {

@@ -81,6 +81,7 @@ impl Monitor {
                 node.metrics.budget_waits.get_or_create(&labels).inc_by(waits);
                 node.metrics.budget_rejections.get_or_create(&labels).inc_by(rejections);
             };
+            // Create the combined series even if it stays at zero.
             count(None, 0, 0);
             let capacity = budget.capacity().max(1);
             let usages = budget.usage();
@@ -102,13 +103,13 @@ impl Monitor {
                 account.usage = usage;
                 account.percent_held = usage.held * 100 / capacity;
                 account.waiting_samples = if is_waiting { account.waiting_samples + 1 } else { 0 };
-                let is_short = if usage.is_crowded_out {
+                let has_shortage = if usage.is_crowded_out {
                     rejections > 0 || account.waiting_samples >= CROWDED_OUT_SAMPLES_MIN
                 } else {
                     (rejections > 0 && !budget.resource().size.is_backpressure)
                         || account.waiting_samples >= OWN_SHARE_SAMPLES_MIN
                 };
-                account.update_alarm(is_short.then(|| BudgetShortage {
+                account.update_alarm(has_shortage.then(|| BudgetShortage {
                     resource: resource.to_owned(),
                     namespace: tenant_label(node, tenant),
                     is_rejected: rejections > 0,

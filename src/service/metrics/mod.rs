@@ -118,10 +118,10 @@ fn reported_shards(node: &Node) -> Vec<GroupId> {
 
 /// Sets the gauges without reading the store. At most `names_max` namespaces and as many queues get
 /// their own series.
-pub(crate) fn refresh(admin: &Service, surveyor: &Surveyor, names_max: usize) {
-    let node: &Node = &admin.node;
+pub(crate) fn refresh(service: &Service, surveyor: &Surveyor, names_max: usize) {
+    let node: &Node = &service.node;
     let metrics = &node.metrics;
-    set_cluster_gauges(admin);
+    set_cluster_gauges(service);
 
     let reported = reported_shards(node);
     let mut pending = 0_u64;
@@ -279,7 +279,10 @@ fn set_queue_gauges(
         });
     }
     let mut queues: Vec<((&str, &str), QueueTotals)> = queues.into_iter().collect();
-    queues.sort_by_key(|(_, totals)| Reverse(totals.jobs[0] + totals.jobs[1]));
+    queues.sort_by_key(|(_, totals)| {
+        let [waiting, running, ..] = totals.jobs;
+        Reverse(waiting + running)
+    });
     // Namespaces take turns, so that one with many queues cannot use up the names.
     let mut counts: HashMap<&str, u64> = HashMap::new();
     for ((namespace, _), totals) in &mut queues {
@@ -304,12 +307,13 @@ fn set_queue_gauges(
 }
 
 /// Sets this node's view of the shards, its peers and etcd.
-fn set_cluster_gauges(admin: &Service) {
-    let node: &Node = &admin.node;
+fn set_cluster_gauges(service: &Service) {
+    let node: &Node = &service.node;
     let metrics = &node.metrics;
     let own_id = node.cluster.node_id();
-    let groups = cluster::groups(admin).groups;
+    let groups = cluster::groups(service).groups;
     let count = |state: State| groups.iter().filter(|group| group.state() == state).count();
+    // Add the system shard.
     metrics.shards.set(to_gauge(node.router.all_shards().count() + 1));
     // The first count includes shards whose leader is reachable but has lost its lease.
     let leaderless = count(State::NoLeader).max(alarms::leaderless_shards(node));
@@ -338,12 +342,12 @@ fn set_cluster_gauges(admin: &Service) {
 
     let mut up = Vec::new();
     let mut offsets = Vec::new();
-    for peer in cluster::nodes(admin).nodes {
+    for peer in cluster::nodes(service).nodes {
         let is_drained = peer.draining && peer.replicas == 0;
         if peer.node_id == own_id || is_drained {
             continue;
         }
-        let is_up = peer.reachable && !admin.node.cluster.network().is_unreachable(peer.node_id);
+        let is_up = peer.reachable && !service.node.cluster.network().is_unreachable(peer.node_id);
         up.push((label("peer", peer.node_id), i64::from(is_up)));
         if peer.reachable {
             offsets.push((label("peer", peer.node_id), peer.clock_ahead_us as f64 / 1e6));
@@ -351,7 +355,7 @@ fn set_cluster_gauges(admin: &Service) {
     }
     metrics.peer_up.replace(up);
     metrics.peer_clock_offset_seconds.replace(offsets);
-    if let PlacementControl::Etcd(etcd) = &admin.control {
+    if let PlacementControl::Etcd(etcd) = &service.control {
         metrics.etcd_up.replace([(Labels::new(), i64::from(etcd.is_reachable()))]);
         metrics.controller_missing.set(i64::from(etcd.controller_problem().is_some()));
         metrics.nodes_missing.set(to_gauge(etcd.missing_nodes()));

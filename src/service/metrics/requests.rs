@@ -65,6 +65,7 @@ impl RequestTimer {
         if self.new_tasks > 0 {
             metrics.tasks_rejected.inc_by(count_rejected(self.new_tasks, code, response) as u64);
         }
+        // The index among the labels from `define`, where "ok" comes first.
         let code = code.map_or(0, |code| code as usize + 1);
         metrics.requests.count(operation, code, self.started.map(|started| started.elapsed()));
     }

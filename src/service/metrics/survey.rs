@@ -96,7 +96,8 @@ pub(super) fn read(node: &Node) -> Result<Survey, StoreError> {
     Ok(survey)
 }
 
-/// Reads the due-time index rather than the wheel, which may lack tasks that are due.
+/// Returns [`ShardSurvey::unsent_due_ms`]. Reads the due-time index rather than the timer wheel,
+/// which may lack tasks that are due.
 pub(super) fn read_unsent(
     node: &Node,
     group: GroupId,
@@ -180,11 +181,12 @@ fn read_partitions(
 fn read_workers(node: &Node) -> Result<SystemSurvey, StoreError> {
     let mut system = SystemSurvey::default();
     table::Worker::range().visit(&node.store, |_, worker| {
+        let [active, draining, dead] = &mut system.workers;
         match workers::state(Some(&worker)) {
-            State::Dead => system.workers[2] += 1,
-            State::Draining => system.workers[1] += 1,
+            State::Dead => *dead += 1,
+            State::Draining => *draining += 1,
             _ => {
-                system.workers[0] += 1;
+                *active += 1;
                 system.worker_slots += u64::from(worker.profile.slots);
             }
         }

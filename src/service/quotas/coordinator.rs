@@ -59,7 +59,7 @@ struct Account {
     version: u64,
     /// The capacity that can still be granted. Effectively infinite for a resource without a limit.
     remaining: Amount,
-    /// The same for calls, whose limits are twice as high.
+    /// The same for calls (the child jobs of durable steps), whose limits are twice as high.
     remaining_for_calls: Amount,
     /// The usage at the last poll.
     used: QuotaUsage,
@@ -133,7 +133,7 @@ impl Account {
             }
         }
         if available.tasks == 0 && requested.tasks > 0 {
-            // The request could not use them, and would keep them from others.
+            // Without a task, the request could not use the bytes, and would keep them from others.
             available.bytes = 0;
         }
         (available, shortfall)
@@ -151,7 +151,8 @@ impl Account {
         } else if requested.bytes > self.remaining_for_calls.bytes {
             payload_bytes.map(|limit| (QuotaResource::PayloadBytes, limit, self.retry_after))
         } else {
-            // More calls than the rate allows in a second would never fit, so they borrow.
+            // More calls than the rate allows in a second would never fit. They need only one
+            // second's allowance, and borrow the rest from later seconds.
             registrations_per_second.and_then(|limit| {
                 let (creations, retry_after) = self.creations.available(now, limit);
                 let is_short = creations < requested.tasks.min(limit.max(1));

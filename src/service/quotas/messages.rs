@@ -90,7 +90,8 @@ impl QuotaUsage {
         self.postponed_until_ms = self.postponed_until_ms.max(other.postponed_until_ms);
     }
 
-    /// Ignores history beyond its part of the quota, which may be older than the quota.
+    /// The usage that counts against `quota`. History counts only up to its share of the quota,
+    /// because the rest may have been stored before the quota was set.
     pub fn counted_by(self, quota: Quota) -> Self {
         Self { history_bytes: self.history_bytes.min(quota.history_bytes_max()), ..self }
     }

@@ -306,8 +306,9 @@ impl Quotas {
         self.reserve_batched(node, demand).await
     }
 
-    /// Reserves capacity for all new calls of a request, or fails. Jobs may need calls to finish,
-    /// and so to free their quota, so these may take the usage up to twice the quota.
+    /// Reserves capacity for all the child jobs that a request's steps call, or fails. Calls may
+    /// take the usage up to twice the quota, because a job may need them to finish and free its
+    /// quota.
     pub(crate) async fn reserve_calls(
         self: &Arc<Self>,
         node: &Node,
@@ -330,6 +331,8 @@ impl Quotas {
         owner: Owner,
         bytes: usize,
     ) -> Result<(), QuotaShortfall> {
+        // An empty demand asks whether there is room for one more task. The bytes are checked
+        // separately below.
         if self.applies_to(owner) {
             self.reserve_batched(
                 node,
@@ -341,8 +344,9 @@ impl Quotas {
         self.reserve_capacity(node, owner, 0, bytes).await.require_full().map(drop)
     }
 
-    /// Checks that an idempotency key fits. A request that keeps or replaces the holder of a key
-    /// succeeds over quota, but must not store idempotency keys without limit.
+    /// Checks that the byte quota has room for an idempotency key. A request that keeps or replaces
+    /// an existing item with the same `key` succeeds even over quota, but it must not be able to
+    /// store idempotency keys without limit.
     pub(crate) async fn probe_idempotency_key(
         self: &Arc<Self>,
         node: &Node,

@@ -114,6 +114,7 @@ pub(crate) async fn cluster_usage(node: &Node, quotas: &Quotas, owners: &[Owner]
         total.acked_sequences.insert(node_id, usage.acked_sequence);
         total.in_flight.iter_mut().zip(usage.in_flight).for_each(|(sum, more)| sum.add(more));
         for shard in usage.shards.into_iter().filter(|shard| shard.by_owner.len() == owners.len()) {
+            // Keep one report per shard, and prefer the leader's.
             match shards.get(&shard.group) {
                 Some(existing) if existing.is_leader || !shard.is_leader => {}
                 _ => drop(shards.insert(shard.group, shard)),

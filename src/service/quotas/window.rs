@@ -62,7 +62,8 @@ impl SlidingWindow {
         (available, retry_at.saturating_duration_since(at).max(Duration::from_millis(1)))
     }
 
-    /// If `count` events at once exceed `limit`, admits nothing until the rate has paid for them.
+    /// If a batch of `count` events exceeds `limit`, admits nothing more for `count / limit`
+    /// seconds.
     pub fn borrow_excess(&mut self, at: Instant, count: u64, limit: u64) {
         if count > limit {
             self.borrowed_until = at + Duration::from_millis(1_000 * count / limit.max(1));

@@ -95,6 +95,7 @@ pub(crate) async fn send_items<B: Batch>(
             }
         }
         let Some(item) = progress.pending.values().next() else { break };
+        // Wait for a change in a shard that a pending item needs, or else in the first shard.
         let group = leaderless.or_else(|| B::group(node, session, item)).unwrap_or(GroupId(1));
         if !deadline.wait(&node.router, group).await {
             progress.reject_pending(node, session, group);
@@ -214,6 +215,7 @@ pub(crate) fn add_leader_hints<A: ResponseMessage + Default>(node: &Node, respon
     let mut has_redirects = false;
     for response in responses.iter_mut().filter(|response| is_not_leader(*response)) {
         let shard = response.response_status().detail.map_or(0, |detail| detail.shard);
+        // Group 0 is the system shard, so shard N is group N + 1.
         let group = GroupId(u16::try_from(shard + 1).unwrap_or(1));
         *response = A::rejecting(node.router.not_leader(group));
         has_redirects = true;

@@ -1,5 +1,5 @@
-//! The requests that routing can take to a shard's leader. A client's request is routed as a boxed
-//! [`Payload`], so that the routing code is compiled once instead of once per request type.
+//! The requests that routing can take to a shard's leader. A client's request is *erased* to a
+//! boxed [`Payload`], so that the routing code is compiled once instead of once per request type.
 
 use std::sync::Arc;
 

@@ -212,11 +212,11 @@ pub(super) fn fetch_part<'a>(
                     .collect();
                 let resume_after =
                     (!part.resume_after.is_empty()).then(|| part.resume_after.to_vec());
-                let slots = part
+                let slot_ranges = part
                     .slots
                     .chunks_exact(2)
-                    .map(|row| Some((row[0].try_into().ok()?, row[1].try_into().ok()?)));
-                let slots = slots
+                    .map(|pair| Some((pair[0].try_into().ok()?, pair[1].try_into().ok()?)));
+                let slots = slot_ranges
                     .collect::<Option<Vec<(u16, u16)>>>()
                     .and_then(|rows| SlotSet::try_from(rows).ok());
                 Forwarded::Response(Ok(Part {

@@ -159,6 +159,8 @@ pub(crate) fn route_to_leader<'a, R: Forwardable>(
         let mut deadline = RetryDeadline::new();
         let mut failed_node = None;
         let mut unknown_outcome = None;
+        // After a try with an unknown outcome, an error does not prove that the request had no
+        // effect. The exception is an error that a recorded request would have stored.
         let is_final = |response: &Result<R::Response, Problem>| match response {
             Ok(_) => true,
             Err(problem) => {
@@ -184,8 +186,9 @@ pub(crate) fn route_to_leader<'a, R: Forwardable>(
                         Forwarded::NotSent => failed_node = Some(node_id),
                         Forwarded::Unknown(reason) => {
                             let effect = request.effect();
-                            if !effect.is_idempotent() && request.recording(node, session).is_none()
-                            {
+                            let may_resend = effect.is_idempotent()
+                                || request.recording(node, session).is_some();
+                            if !may_resend {
                                 return Err(lost_response(node_id, &reason));
                             }
                             unknown_outcome =

@@ -43,9 +43,10 @@ use crate::node::Node;
 use crate::problem::Problem;
 
 const ID_BYTES_MAX: usize = 64;
-/// Stored responses count toward no quota. A larger one is not stored, so a later copy gets [`unknown_outcome`].
+/// Stored responses count toward no quota. A larger one is not stored, so a later copy gets
+/// [`unknown_outcome`].
 const RESPONSE_BYTES_MAX: usize = 4 * 1024;
-/// Longer than a client retries.
+/// A retry delay that is longer than a client keeps retrying, so that it gives up.
 const NO_RETRY_MS: u64 = REQUEST_PERIOD_MS;
 
 /// Returns the session in which to execute `request`. It carries `id` if the request can use one.
@@ -67,7 +68,7 @@ pub fn with_request_id(
     check_field_size("request ID", id.len(), ID_BYTES_MAX).map_err(Invalid::without_field)?;
     let name = operation(request).map_or("", |operation| operation.message);
     let owner = session.caller.owner.to_bytes();
-    // No UTF-8 text has the byte that joins the parts.
+    // 0xff never occurs in UTF-8, so different parts cannot give the same bytes.
     let call = [name, object, part, id].map(str::as_bytes).join(&0xff);
     let hash = IdempotencyHash::of(&[&owner, &call]);
     Ok(Arc::new(session.with_request_id(Some(RequestId { hash, is_repeat: *is_repeat }))))
@@ -142,6 +143,8 @@ async fn execute_recorded<R: Forwardable>(
         reply => reply == Reply::Exists,
     };
     let mut response = request.clone().execute(node, session).await;
+    // `None` records that the request was not executed. If that is not certain, return early and
+    // record nothing.
     let stored = match response.as_ref().map_err(|problem| problem.code) {
         Err(Code::MaybeDone | Code::Failed) => return response,
         Err(Code::Overloaded | Code::NotLeader | Code::LimitReached) if is_restart => {

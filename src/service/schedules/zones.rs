@@ -124,6 +124,7 @@ pub(crate) async fn update(
         (bundled_version().to_owned(), bundled().into_iter().collect())
     } else {
         blocking::in_place(|| validate_zones(&version, &zones))?;
+        // The request may have only some zones, so store the bundled ones first if there are none.
         if !dry_run && calendar.version()?.zones_revision == 0 {
             put(node, session, bundled_version(), bundled(), true).await?;
         }

@@ -67,7 +67,9 @@ pub(super) async fn propose_cancellation(
             Ok(Reply::NotFound) => {
                 // Spawned, so that the read does not delay the shard's other replies.
                 let look_up = finished::look_up(node, holder, target);
-                return drop(tokio::spawn(async { respond(look_up.await.and_then(repeated)) }));
+                return drop(tokio::spawn(async {
+                    respond(look_up.await.and_then(cancel_finished))
+                }));
             }
             Ok(other) => unreachable!("unexpected reply to a cancellation: {other:?}"),
             Err(error) => return respond(Err(error.into())),
@@ -92,7 +94,7 @@ fn cancelled(in_flight: Option<(u64, u32)>) -> CancellationResponse {
 }
 
 /// The result of cancelling a task that has already finished.
-fn repeated(task: Ending) -> Result<CancellationResponse, Problem> {
+fn cancel_finished(task: Ending) -> Result<CancellationResponse, Problem> {
     match task.state {
         TaskState::Cancelled => {
             Ok(CancellationResponse { duplicate: true, ..cancelled(task.interrupted_attempt) })

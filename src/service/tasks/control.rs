@@ -34,16 +34,10 @@ pub(crate) async fn pause(
     let PauseTaskRequest { task_id, paused, note } = request;
     let node = service.node.clone();
     let target = TargetTask::resolve(&node, session, &task_id).await?;
-    let plan = match note.len() {
-        _ if !paused => Box::pin(resume_plan(&node, &target)).await?,
-        0..=NOTE_BYTES_MAX => None,
-        _ => {
-            return Err(Problem::invalid(
-                "note",
-                format!("must be at most {NOTE_BYTES_MAX} bytes"),
-            ));
-        }
-    };
+    if paused && note.len() > NOTE_BYTES_MAX {
+        return Err(Problem::invalid("note", format!("must be at most {NOTE_BYTES_MAX} bytes")));
+    }
+    let plan = if paused { None } else { Box::pin(resume_plan(&node, &target)).await? };
     let TargetTask { id, group, access_scope } = target;
     let event_type = if paused { EventType::Paused } else { EventType::Resumed };
     let event = ChangeEvent::prepare(&node, session, event_type, group, id).await;
@@ -194,8 +188,8 @@ pub(crate) async fn backfill(
 ) -> Result<Pending<BackfillTaskResponse>, Problem> {
     let (TargetTask { id, group, access_scope }, reservation, plan) =
         prepare_backfill(service, session, &request).await?;
-    let (timetable, planned) = plan.unzip();
-    if planned == Some(0) {
+    let (timetable, planned_count) = plan.unzip();
+    if planned_count == Some(0) {
         return Ok(Box::pin(async { Ok(BackfillTaskResponse::default()) }));
     }
     let BackfillTaskRequest { from_ms, until_ms, .. } = request;
@@ -207,7 +201,7 @@ pub(crate) async fn backfill(
             Reply::Backfilled { occurrences } => {
                 occurrences.try_into().expect("at most 100 occurrences")
             }
-            Reply::Done => planned.unwrap_or(0),
+            Reply::Done => planned_count.unwrap_or(0),
             Reply::NotFound => return Err(not_found(id)),
             Reply::InvalidChange(reason) => return Err(reason.into()),
             other => unreachable!("unexpected reply to a backfill: {other:?}"),

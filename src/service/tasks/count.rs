@@ -156,12 +156,12 @@ impl Counter {
 
     fn scan_shard(&mut self, node: &Node, filter: &Filter, group: GroupId) -> Result<(), Problem> {
         let owned_slots = node.proposer.slots().owned(group)?;
-        let is_decided = filter.is_decided_by_index();
+        let is_decided_by_index = filter.is_decided_by_index();
         let mut sample = Sample { positions: Vec::new(), offered: 0, stride: 1 };
         // Only the indexes that are ordered by due time show which tasks are parked.
-        let needs_timer = self.without_parked && is_decided;
+        let skips_parked_rows = self.without_parked && is_decided_by_index;
         for mut range in filter.namespace_ranges(node, group)? {
-            if needs_timer {
+            if skips_parked_rows {
                 let start_ms = node.shard_meta(group)?.due_index_start.with_timer_ms;
                 range.from = range.from.max(start_ms.to_be_bytes().to_vec());
             }
@@ -178,7 +178,8 @@ impl Counter {
                     self.response.set_accuracy(Accuracy::AtLeast);
                     return ControlFlow::Break(());
                 }
-                if needs_timer && codec::decode::<DueIndexRow>(row).is_ok_and(|row| row.lacks_timer)
+                if skips_parked_rows
+                    && codec::decode::<DueIndexRow>(row).is_ok_and(|row| row.lacks_timer)
                 {
                     return ControlFlow::Continue(());
                 }
@@ -190,7 +191,10 @@ impl Counter {
                         match position.first_chunk() {
                             // Paused tasks (due at `NEVER`) must be read to be counted. Some are
                             // internal tasks of waiting workflow runs, which lists omit.
-                            Some(due) if is_decided && InstantMs::from_be_bytes(*due) != NEVER => {
+                            Some(due)
+                                if is_decided_by_index
+                                    && InstantMs::from_be_bytes(*due) != NEVER =>
+                            {
                                 self.add(InstantMs::from_be_bytes(*due), 1);
                             }
                             _ => sample.offer(position, self.budget.sample_max),

@@ -1,4 +1,11 @@
-//! Creates a task.
+//! Creates a task: reserves quota, validates the request, picks a shard and proposes the task.
+//!
+//! A task goes to the shard that can detect a duplicate of it. That shard is selected by the task's
+//! key, schedule name or idempotency key, or else by its *origin*: the sender, slot and sequence
+//! number that a client gives it. A task with none of these may go to any shard.
+//!
+//! A task that may be a duplicate is proposed even if the client is over quota. The shard then
+//! returns the original, or rejects the task.
 
 use std::sync::Arc;
 
@@ -276,7 +283,7 @@ pub(super) async fn propose_task(
         }
     }
     let owner = session.caller.owner;
-    let lacks_key_quota = shortfall.is_some()
+    let lacks_idempotency_quota = shortfall.is_some()
         && !task.key.is_empty()
         && !task.idempotency_key.is_empty()
         && service.quotas.probe_idempotency_key(&service.node, owner).boxed().await.is_err();
@@ -286,8 +293,9 @@ pub(super) async fn propose_task(
         Ok(found) => found,
         Err(problem) => return respond(Err(problem)),
     };
-    if lacks_key_quota && let Proposal::Create { on_conflict, .. } = &mut proposal {
-        // Only a repeated request can succeed now.
+    if lacks_idempotency_quota && let Proposal::Create { on_conflict, .. } = &mut proposal {
+        // Keeping or replacing the key's holder would store the idempotency key, for which there is
+        // no quota. Only a repeated request can succeed now.
         *on_conflict = OnKeyConflict::Reject;
     }
     // A task without a delay is due at the timestamp of its log entry, which is not known yet.
@@ -301,7 +309,8 @@ pub(super) async fn propose_task(
     if is_dry_run {
         return respond(dry_run(&service.node, owner, &task.name, group, &proposal).boxed().await);
     }
-    let quota = TaskQuota { task_reservation, timetable_reservation, shortfall, lacks_key_quota };
+    let quota =
+        TaskQuota { task_reservation, timetable_reservation, shortfall, lacks_idempotency_quota };
     let reply = reply_handler(&service.node, owner, now_ms, &proposal, quota, respond);
     admission.put_new(group, proposal, reply);
 }
@@ -313,7 +322,7 @@ struct TaskQuota {
     /// Set if the task is proposed although the client is over quota.
     shortfall: Option<QuotaShortfall>,
     /// Whether even the row of the idempotency key exceeds the quota.
-    lacks_key_quota: bool,
+    lacks_idempotency_quota: bool,
 }
 
 /// Returns the callback that turns the shard's reply into a response, and reports a new task.
@@ -325,7 +334,8 @@ fn reply_handler(
     quota: TaskQuota,
     respond: impl FnOnce(Result<RegistrationResponse, Problem>) + Send + 'static,
 ) -> ReplyCallback {
-    let TaskQuota { task_reservation, timetable_reservation, shortfall, lacks_key_quota } = quota;
+    let TaskQuota { task_reservation, timetable_reservation, shortfall, lacks_idempotency_quota } =
+        quota;
     let event_subject = match proposal {
         Proposal::Create { client, tags, .. }
             if node.metrics.events.has_capacity(now_ms, owner) =>
@@ -377,7 +387,7 @@ fn reply_handler(
                 })
             }
             Ok(Reply::InvalidChange(reason)) => Err(reason.into()),
-            Ok(Reply::KeyHeld { id }) if !lacks_key_quota => Err(keys::conflict(id)),
+            Ok(Reply::KeyHeld { id }) if !lacks_idempotency_quota => Err(keys::conflict(id)),
             Ok(Reply::OverQuota | Reply::KeyHeld { .. }) => {
                 Err(shortfall.expect("only a proposal marked as over quota gets this reply").into())
             }
@@ -472,6 +482,7 @@ async fn dry_run(
     Ok(response)
 }
 
+/// Validates the task, and returns its shard and proposal. `planned` is from [`first_plan`].
 fn build_proposal(
     node: &Node,
     session: &Session,
@@ -560,9 +571,13 @@ fn checked_policy(
     tags: &Tags,
 ) -> Result<Arc<Policy>, Problem> {
     let policy = if task.callback.is_some() || task.retry.is_some() || task.dlq.is_some() {
-        let overrides = (task.callback.as_ref(), task.retry.as_ref(), task.dlq.as_ref());
-        node.merge_policy(session.policy.as_deref(), overrides.0, overrides.1, overrides.2)?
-            .map(Arc::new)
+        node.merge_policy(
+            session.policy.as_deref(),
+            task.callback.as_ref(),
+            task.retry.as_ref(),
+            task.dlq.as_ref(),
+        )?
+        .map(Arc::new)
     } else {
         session.policy.clone()
     };

@@ -4,7 +4,7 @@
 //! hour in all shards by descending task ID. For an exact key, name or label, or for failed tasks,
 //! it scans the history's index instead of the history.
 //!
-//! The list position of a finished task is [`SECTION`], followed by the inverted hour and row key.
+//! The list position of a finished task is [`FINISHED_PREFIX`], then the inverted hour and key.
 //! Finished tasks therefore follow all unfinished ones, newest first, and share their page tokens.
 
 use std::collections::BTreeMap;
@@ -31,7 +31,7 @@ use crate::scan::{Scan, ScanSpec, ShardRange, inverted};
 
 /// Sorts after the position of every unfinished task, which starts with UTF-8 text, or with a due
 /// time and an ID.
-const SECTION: [u8; 9] = [u8::MAX; 9];
+const FINISHED_PREFIX: [u8; 9] = [u8::MAX; 9];
 /// A page ends early once it has searched this many pairs of a shard and an hour.
 const SEEKS_MAX: usize = 2_048;
 /// How long [`look_up`] waits for a reader thread. One batch can cancel 10,000 finished tasks.
@@ -145,7 +145,7 @@ fn details(id: HistoryId, row: HistoryRow) -> Option<TaskDetails> {
 
 /// Whether a list position is among the finished tasks.
 pub(super) fn contains(position: &[u8]) -> bool {
-    position.starts_with(&SECTION)
+    position.starts_with(&FINISHED_PREFIX)
 }
 
 /// Adds the finished tasks at or after the position `from` to the page or, if `is_backwards`, those
@@ -159,7 +159,7 @@ pub(super) fn scan(
     page: &mut Page,
 ) -> Result<bool, Problem> {
     // `from` is the page token's position, followed by a zero.
-    let boundary = from.strip_prefix(&SECTION).and_then(<[u8]>::split_last);
+    let boundary = from.strip_prefix(&FINISHED_PREFIX).and_then(<[u8]>::split_last);
     let boundary = boundary.map(|(_, position)| inverted(position)).unwrap_or_default();
     let (first_hour_ms, first_key) = match boundary.split_first_chunk() {
         Some((hour, key)) => (InstantMs::from_be_bytes(*hour), key),
@@ -182,9 +182,10 @@ pub(super) fn scan(
     let mut seeks = 0;
     for (&hour_ms, groups) in hours {
         // The positions in a page always ascend, so they are inverted when paging backwards.
-        let head = [&SECTION[..], &inverted(&hour_ms.to_be_bytes())[..]].concat();
+        let head = [&FINISHED_PREFIX[..], &inverted(&hour_ms.to_be_bytes())[..]].concat();
         let head = if is_backwards { inverted(&head) } else { head };
         if seeks >= SEEKS_MAX {
+            // The next page resumes at the start of this hour.
             page.add([&head[..], &[0]].concat(), None);
             return Ok(false);
         }
@@ -199,6 +200,7 @@ pub(super) fn scan(
                 table::History::range(group).hour(hour_ms).namespace(namespace),
             ),
         };
+        // The list is newest first, so a forward page scans the keys backwards from their end.
         let from = match (hour_ms == first_hour_ms, is_backwards) {
             (true, _) => first_key.to_vec(),
             (false, true) => Vec::new(),

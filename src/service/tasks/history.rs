@@ -53,7 +53,7 @@ pub(crate) struct History<'a> {
     pub id: ItemId,
     /// The task's current occurrence, read before the history. `None` if it has no timetable.
     pub current_occurrence: Option<u64>,
-    /// The outcomes in the schedule's [`ScheduleHistoryRow`].
+    /// The schedule's latest outcomes, which its [`ScheduleHistoryRow`] keeps as shortened copies.
     pub kept: Vec<(HistoryId, HistoryRow)>,
 }
 
@@ -151,12 +151,10 @@ impl History<'_> {
         let mut entries = Vec::new();
         let is_last_page = rows.len() < limit;
         for (position, row) in rows {
-            push_gaps(
-                position.0.saturating_add(row.count)..gap_end.min(gap_limit),
-                &in_flight,
-                &mut entries,
-            );
-            gap_end = position.0;
+            let (occurrence, _) = position;
+            let gap_start = occurrence.saturating_add(row.count);
+            push_gaps(gap_start..gap_end.min(gap_limit), &in_flight, &mut entries);
+            gap_end = occurrence;
             entries.push(to_proto(position, row));
         }
         if is_last_page {

@@ -57,8 +57,9 @@ const LABEL_SAMPLE_ROWS_MIN: usize = 8;
 /// Maximum number of a shard's policies that are checked against a callback prefix. If the shard
 /// has fewer and none matches, its tasks are not scanned.
 const POLICIES_MAX: usize = 64;
-/// A task is behind after this many skips in a row, or once this many due times wait for its
-/// current occurrence and that is [`BEHIND_LATE_MS`] late.
+/// The filter `behind` selects recurring tasks that cannot keep up with their due times. A task is
+/// behind after this many skips in a row, or once its current occurrence is [`BEHIND_LATE_MS`] late
+/// and this many later due times have passed.
 const BEHIND_COUNT: u8 = 3;
 const BEHIND_LATE_MS: u64 = 60_000;
 /// Limit on the timetables that a page evaluates to find tasks that are behind. Each can take a few
@@ -92,6 +93,7 @@ pub(crate) fn read_part(
     let from = page_start(filter.order.token_prefix(), &boundary)?;
     let mut page = Page { part: Part::default(), budget: budget(node, request), scanned: 0 };
     let starts_in_finished = finished::contains(&from);
+    // Each returns false if the page ended before its tasks did.
     let add_unfinished = |page: &mut Page| {
         if !filter.includes_unfinished || (starts_in_finished && !is_backwards) {
             return Ok(true);
@@ -228,7 +230,7 @@ enum Order {
     LabelPrefix(AccessScope, String),
     /// Tasks whose name has this prefix, by name.
     Name(AccessScope, String),
-    /// Tasks whose key, followed by a zero, is this text.
+    /// Tasks with one key. The text is that key and the zero that ends it in the index.
     Key(AccessScope, String),
 }
 
@@ -372,10 +374,10 @@ impl Filter {
         let until_ms =
             if request.scheduled_before == 0 { InstantMs::MAX } else { request.scheduled_before };
         let from_ms = request.scheduled_after;
-        let not_due_ms = node.clock.now_ms() + 1;
+        let first_future_ms = node.clock.now_ms() + 1;
         let (from_ms, until_ms) = match state {
-            TaskState::Scheduled => (from_ms.max(not_due_ms), until_ms),
-            TaskState::Queued => (from_ms, until_ms.min(not_due_ms)),
+            TaskState::Scheduled => (from_ms.max(first_future_ms), until_ms),
+            TaskState::Queued => (from_ms, until_ms.min(first_future_ms)),
             _ => (from_ms, until_ms),
         };
         Ok(Self {

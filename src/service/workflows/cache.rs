@@ -49,7 +49,8 @@ impl DefinitionCache {
         if let Some(hit) = self.get(key) {
             return Ok(hit);
         }
-        let compiling = self.compiling.lock().entry(key.0).or_default().clone();
+        let (key_namespace, ..) = key;
+        let compiling = self.compiling.lock().entry(key_namespace).or_default().clone();
         let _guard = compiling.lock().await;
         if let Some(hit) = self.get(key) {
             return Ok(hit);

@@ -311,7 +311,8 @@ pub(crate) async fn put(
             handlers,
         ))
     };
-    let (mut row, graph, handlers) = service.node.compile(session.caller.holder(), compile).await?;
+    let (mut row, graph_nodes, handlers) =
+        service.node.compile(session.caller.holder(), compile).await?;
     let response = |summary: Summary, created| {
         let latest = summary.version;
         proto::PutWorkflowResponse {
@@ -326,11 +327,11 @@ pub(crate) async fn put(
     // retries with the next version number.
     loop {
         let existing = Key::workflow(owner.namespace, &name).read(&service.node.store)?;
-        let is_own = existing.as_ref().is_some_and(|existing| existing.owner == owner);
+        let is_callers_workflow = existing.as_ref().is_some_and(|existing| existing.owner == owner);
         let latest = existing.as_ref().map_or(0, |existing| existing.latest.version);
         let latest_key = Key::workflow_version(owner.namespace, latest, &name);
         let identical = latest_key.read(&service.node.store)?.filter(|previous| {
-            is_own
+            is_callers_workflow
                 && previous.document == row.document
                 && previous.approvers == row.approvers
                 && previous.destination_user == row.destination_user
@@ -345,7 +346,10 @@ pub(crate) async fn put(
         }
         if validate_only {
             let created = identical.is_none();
-            return Ok(proto::PutWorkflowResponse { graph, ..response(row.summary, created) });
+            return Ok(proto::PutWorkflowResponse {
+                graph: graph_nodes,
+                ..response(row.summary, created)
+            });
         }
         if existing.is_some_and(|existing| !access_scope.contains(existing.owner)) {
             return Err(RunRejection::NotOwner.into());

@@ -1,8 +1,8 @@
 //! Lists workflow runs, newest first.
 //!
 //! The filters by key, pending approval, label and workflow each have an index, and the first of
-//! them that is set selects the rows to scan. A common label yields to the workflow. All filters
-//! and the caller's access are then checked on a bounded number of rows.
+//! them that is set selects the rows to scan. If a label has too many runs, the workflow's index is
+//! used instead. All filters and the caller's access are then checked on a bounded number of rows.
 
 use std::sync::Arc;
 

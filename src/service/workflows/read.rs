@@ -239,7 +239,9 @@ impl StepNames {
     }
 }
 
-/// Parses a page token of the form `<number>-<number>`. An empty token gives zeros.
+/// Parses a page token of the form `<number>-<number>`. An empty token gives zeros. For steps, the
+/// numbers are the step and its child's index plus one (0 for the step itself). For the history,
+/// they are the history page and the position in it.
 fn parse_page_token(token: &str) -> Result<(u32, u32), Problem> {
     if token.is_empty() {
         return Ok((0, 0));
@@ -383,16 +385,17 @@ pub(crate) fn history(
     session: &Session,
     request: &proto::GetRunHistoryRequest,
 ) -> Result<proto::GetRunHistoryResponse, Problem> {
-    let from = parse_page_token(&request.next_token)?;
+    let (first_page, first_position) = parse_page_token(&request.next_token)?;
     let run = Run::open(&service.node, session, &request.run_id, RunAccess::Read)?;
     let mut budget = page_budget(&service.node, request.limit);
     let mut entries = Vec::new();
     let mut names = StepNames::default();
     let mut next_token = String::new();
-    'rows: for number in from.0..run.row.progress.history_pages {
+    'rows: for number in first_page..run.row.progress.history_pages {
         let RunHistoryRow(at_ms, events) = run.get_required(Key::run_history, number)?;
-        for (position, event) in
-            (0..).zip(events).filter(|(position, _)| (number, *position) >= from)
+        for (position, event) in (0..)
+            .zip(events)
+            .filter(|(position, _)| (number, *position) >= (first_page, first_position))
         {
             let entry = proto::get_run_history_response::Entry {
                 at_ms,

@@ -4,6 +4,9 @@
 //! of its idempotency key, otherwise in any slot. The node that receives the request picks the
 //! slot. That slot's leader reads the definition from its own replica of the system shard and
 //! proposes it in chunks.
+//!
+//! A task or step that has started a run can *rejoin* it later: to *resume* it after a retry of the
+//! parent run, or to *recall* (cancel) it.
 
 use std::sync::Arc;
 
@@ -249,6 +252,7 @@ pub(crate) async fn start(
     mut request: PlaceRunRequest,
 ) -> Result<CreateRunResponse, Problem> {
     check_field_size("idempotency_key", request.idempotency_key.len(), KEY_BYTES_MAX)?;
+    // Validates the trace context.
     Headers::new("", "", &request.traceparent)?;
     sync_catalog(&service.node, session).await?;
     let ValidatedStart { version, required_slot, .. } =
@@ -259,15 +263,18 @@ pub(crate) async fn start(
         };
     request.version = version;
     request.serial = catalog_serial(&service.node, session.caller.owner.namespace)?;
-    let key_slot = idempotency_key(session, &request).map(IdempotencyHash::slot);
-    let run_slot = required_slot.or(key_slot).unwrap_or_else(|| service.node.any_slot());
+    let idempotency_slot = idempotency_key(session, &request).map(IdempotencyHash::slot);
+    let run_slot = required_slot.or(idempotency_slot).unwrap_or_else(|| service.node.any_slot());
     // If the run goes to another slot than its idempotency key, first record the run's slot under
     // the key. If the key already has a run or a different slot, an earlier request used it.
     let mut earlier_start = None;
-    if let Some(key_slot) = key_slot.filter(|key_slot| *key_slot != run_slot) {
+    if let Some(idempotency_slot) =
+        idempotency_slot.filter(|idempotency_slot| *idempotency_slot != run_slot)
+    {
         request.reserve = Some(run_slot.0.into());
         let response =
-            call_slot_leader(&service.node, session, key_slot, Action::Find, &request).await?;
+            call_slot_leader(&service.node, session, idempotency_slot, Action::Find, &request)
+                .await?;
         earlier_start = (response.reserved != request.reserve).then_some(response);
     }
     let response = match earlier_start {
@@ -523,11 +530,12 @@ async fn store(
         ));
         start.input = start.definition.head.head.input(b"")?;
     }
-    let lacks_key_quota = reservation.is_err()
+    let lacks_idempotency_quota = reservation.is_err()
         && !request.idempotency_key.is_empty()
         && Box::pin(service.quotas.probe_idempotency_key(&service.node, owner)).await.is_err();
-    if lacks_key_quota && let Some(key) = &mut start.key {
-        // Only a repeated request can succeed now.
+    if lacks_idempotency_quota && let Some(key) = &mut start.key {
+        // Keeping or replacing the key's holder would store the idempotency key, for which there is
+        // no quota. Only a repeated request can succeed now.
         key.on_conflict = OnConflict::Reject;
     }
     let definition = start.definition.clone();
@@ -545,7 +553,9 @@ async fn store(
     }
     match (reply, reservation) {
         (RunReply::Rejected(RunRejection::OverQuota), Err(shortfall)) => Err(shortfall.into()),
-        (RunReply::Rejected(RunRejection::KeyInUse(_)), Err(shortfall)) if lacks_key_quota => {
+        (RunReply::Rejected(RunRejection::KeyInUse(_)), Err(shortfall))
+            if lacks_idempotency_quota =>
+        {
             Err(shortfall.into())
         }
         (reply, _) => Ok(reply),
@@ -572,7 +582,7 @@ fn new_run(
         concurrency_limit,
         author,
         may_sign,
-        size_limits,
+        size_limits: (size_limit, step_size_limit),
         ..
     } = start;
     let owner = session.caller.owner;
@@ -593,8 +603,8 @@ fn new_run(
             .map_or(owner, |parent| Owner { client: ClientNumber(parent.author), ..owner }),
         allow_starter: head.head.allow_starter.clone(),
         may_sign,
-        size_limit: size_limits.0,
-        step_size_limit: size_limits.1,
+        size_limit,
+        step_size_limit,
         cleanup_timeout_ms: definition.cleanup_timeout_ms,
         workflow,
         version,

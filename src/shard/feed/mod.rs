@@ -159,6 +159,7 @@ impl Shard<'_, '_> {
         if !self.rows.contains(&key)? {
             let start = FeedPosition { epoch: self.meta.now_ms.max(1), number: 0 };
             // A rollback since the feed was enabled may have lost an earlier version of this row.
+            // A `rollback_ms` of 0 then makes `update_feed` append the gap.
             let rollback_ms = self.meta.rollback_ms;
             let feed = FeedRow {
                 limits,

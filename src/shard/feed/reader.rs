@@ -74,7 +74,7 @@ pub struct Page {
     pub cursor: Cursor,
     /// The number of entries after this page.
     pub backlog: u64,
-    /// The time of the first of them, or 0.
+    /// The time of the first entry after this page, or 0 if there is none.
     pub unread_ms: InstantMs,
     pub is_enabled: bool,
 }
@@ -117,7 +117,9 @@ fn read_page(rows: &FeedRows<'_>, feed: &FeedRow, query: Query) -> Result<Page, 
     let mut page = Page { cursor, is_enabled: feed.disabled_ms.is_none(), ..Page::default() };
     // The shard was rolled back, and is about to append the gap under a new epoch.
     let is_gap_pending = feed.rollback_ms != rollback_ms;
-    if cursor.position < feed.first || (cursor.position > feed.next && !is_gap_pending) {
+    let is_outside_feed =
+        cursor.position < feed.first || (cursor.position > feed.next && !is_gap_pending);
+    if is_outside_feed {
         page.gaps.extend(gap_before_first(feed, cursor, now_ms));
         page.cursor.position = feed.first;
     }

@@ -1,12 +1,12 @@
-//! Steps that start a child job and wait for it.
+//! *Calls*: durable steps that start a child job and wait for it.
 //!
 //! Recording a call adds an internal task that targets the child's queue. Like any such task, it
 //! submits the child under an idempotency key, and is then [notified](crate::waiters) of its end.
 //! The key consists of the parent's ID and the step's number, so a step has one child, even across
 //! replays of the parent.
 //!
-//! Calls for the same place in an ordered queue submit their children in step order: each task
-//! waits until the one before it has submitted its child.
+//! A call's *place* identifies an ordered queue and a concurrency key. Calls for the same place
+//! submit their children in step order: each task waits until the one before it has submitted.
 //!
 //! A job that has ended cancels the children of its pending calls. Only once these have ended too
 //! does it notify its own waiter, and can it be removed.
@@ -212,7 +212,7 @@ impl Shard<'_, '_> {
             return Ok(());
         }
         self.change_steps(id, &mut job, |shard, job| {
-            // The last call comes first, so that none gets its turn.
+            // Go backwards, so that cancelling a call does not unblock the next one for its place.
             for &number in numbers.iter().rev().take(CLEANUP_BATCH_STEPS as usize) {
                 if let Some(task_id) = shard.job_step(id, number)?.task
                     && let Some((task, cursor)) = shard.task_and_cursor(task_id)?

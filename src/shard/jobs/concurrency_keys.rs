@@ -22,7 +22,7 @@ pub(crate) type CachedKeys = BTreeMap<(Partition, Hash), CachedKey>;
 
 pub(crate) struct CachedKey {
     row: ConcurrencyKeyRow,
-    /// The index entries of the stored row.
+    /// `rank` and `expiry_ms` locate the index entries of the row as it was before this batch.
     rank: Option<u32>,
     expiry_ms: Option<InstantMs>,
 }
@@ -52,7 +52,7 @@ impl Shard<'_, '_> {
         Ok(&mut cached.row)
     }
 
-    /// Also deletes the rows that have expired.
+    /// Writes the batch's keys and their index entries, and deletes those that have expired.
     pub(crate) fn store_concurrency_keys(&mut self) {
         let group = self.group;
         for ((partition, hash), cached) in std::mem::take(&mut self.concurrency_keys) {

@@ -66,7 +66,8 @@ impl Shard<'_, '_> {
         let row = self.find_partition(partition)?;
         let (counts, overridden_keys) =
             row.map(|row| (row.counts, row.overridden_keys)).unwrap_or_default();
-        if counts == [0; 5] {
+        let has_no_jobs = counts == [0; 5];
+        if has_no_jobs {
             // The leader has removed the overrides, so a client is adding new ones.
             if overridden_keys > 0 {
                 return Ok(JobReply::Rejected(JobRejection::Closed));

@@ -287,6 +287,7 @@ impl Shard<'_, '_> {
             let key = Key::order_holder(self.group, partition, flow.order_id());
             self.set_row(key, &KeyHolderRow(id), change);
         }
+        // The job may have held back others, by its turn in the order or by a concurrency limit.
         if change < 0
             && (job.order == Order::Started
                 || is_running

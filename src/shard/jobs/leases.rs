@@ -51,13 +51,14 @@ fn has_expired(job: &JobRow, now_ms: InstantMs) -> bool {
         && !Fault::IgnoreExpiry.is_on()
 }
 
-/// Only a longer wait can help a branch that reached its step too late. This also bounds how often
-/// such branches wake the job.
-fn must_linger(job: &JobRow, linger_ms: u64) -> bool {
+/// Whether a worker's report raises the job's `linger_ms`, and so wakes the job. A worker reports
+/// it if a concurrent branch of the handler reached its step too late for the suspension. Only a
+/// longer wait can help that branch, which also bounds how often such branches wake the job.
+fn raises_linger(job: &JobRow, linger_ms: u64) -> bool {
     job.steps.as_ref().is_some_and(|steps| steps.linger_ms < linger_ms)
 }
 
-fn linger(job: &mut JobRow, linger_ms: u64, now_ms: InstantMs) {
+fn raise_linger_and_wake(job: &mut JobRow, linger_ms: u64, now_ms: InstantMs) {
     job.steps.get_or_insert_default().linger_ms = linger_ms;
     wake_now(job, now_ms);
 }
@@ -74,7 +75,8 @@ impl Shard<'_, '_> {
         if let Some(request_id) = claim.request_id
             && self.recent_request(request_id)?.is_some()
         {
-            // The leader has removed the jobs from its in-memory queue.
+            // A repeated poll leases nothing new. The leader has removed these jobs from its
+            // in-memory queue, so tell it to put them back.
             for &id in &claim.jobs {
                 if let Some(job) = self.job(id)?.filter(JobRow::is_in_lane) {
                     self.emit_job_waiting(id, &job);
@@ -111,6 +113,7 @@ impl Shard<'_, '_> {
             let activity = self.activity_mut(job.partition)?;
             activity.started += 1;
             activity.wait_ms = activity.wait_ms.saturating_add(now_ms.saturating_sub(ready_ms));
+            // Time spent suspended does not count toward the retry deadline.
             if job.last_attempt.as_ref().is_some_and(|last| last.report == Some(Report::Suspend))
                 && let Some(until_ms) = &mut job.spec.retry_until_ms
             {
@@ -298,9 +301,9 @@ impl Shard<'_, '_> {
             let is_repeated = self
                 .attempt_for_lease(lease, &job)?
                 .is_some_and(|attempt| attempt.report == Some(report));
-            if is_repeated && !job.state.has_ended() && must_linger(&job, linger_ms) {
+            if is_repeated && !job.state.has_ended() && raises_linger(&job, linger_ms) {
                 self.change_steps(lease.id, &mut job, |shard, job| {
-                    linger(job, linger_ms, shard.meta.now_ms);
+                    raise_linger_and_wake(job, linger_ms, shard.meta.now_ms);
                     Ok(())
                 })?;
             }
@@ -319,7 +322,8 @@ impl Shard<'_, '_> {
             JobAttemptState::Failed
         };
         let mut requested_due_ms = delay_ms.map(|delay_ms| now_ms.saturating_add(delay_ms));
-        // The job then keeps its due time, so that it is the first to run after the block.
+        // Delay the concurrency key instead of the job. The job keeps its due time, so that it is
+        // the first to run after the block.
         if blocks_key
             && let Some(hash) = job.spec.concurrency_hash()
             && let Some(until_ms) = requested_due_ms.take()
@@ -327,8 +331,8 @@ impl Shard<'_, '_> {
             let key = self.concurrency_key(job.partition, hash, &job.spec.concurrency_key)?;
             key.blocked_until_ms = key.blocked_until_ms.max(until_ms);
         }
-        if must_linger(&job, linger_ms) {
-            linger(&mut job, linger_ms, now_ms);
+        if raises_linger(&job, linger_ms) {
+            raise_linger_and_wake(&mut job, linger_ms, now_ms);
         }
         let (state, next_due_ms) = match report {
             Report::Complete => (JobAttemptState::Succeeded, None),
@@ -393,10 +397,11 @@ impl Shard<'_, '_> {
             return Ok(JobReply::Job { job: Box::new(job), changed: true });
         }
         let term = self.fence().term;
-        if job.running().is_none_or(|attempt| {
+        let has_no_expired_lease = job.running().is_none_or(|attempt| {
             let grace_ms = if attempt.token.term == term { 0 } else { CLOCK_SKEW_GRACE_MS };
             now_ms < attempt.lease_until_ms + grace_ms
-        }) {
+        });
+        if has_no_expired_lease {
             return Ok(JobReply::Changed(0));
         }
         if Fault::DropExpired.is_on() {
@@ -438,6 +443,7 @@ impl Shard<'_, '_> {
         state: JobAttemptState,
         next_due_ms: Option<InstantMs>,
     ) -> Result<JobReply, StoreError> {
+        // If a retried parent resumed the job during this attempt, a failure counts as a release.
         let is_resumed = std::mem::take(&mut job.is_resumed) && !job.cancelling;
         let (state, next_due_ms) = match state {
             JobAttemptState::Succeeded | JobAttemptState::Released => (state, next_due_ms),

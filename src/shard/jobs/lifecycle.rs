@@ -175,7 +175,8 @@ impl Shard<'_, '_> {
         let waiting = self.partition_mut(partition)?.counts[JobState::Waiting as usize];
         // A queue that is full of suspended parents must still accept their children.
         let is_limited = replaced.is_none() && !is_precancelled && spec.parent.is_none();
-        if is_limited && (1..=waiting).contains(&submit.length_max) {
+        let is_full = submit.length_max > 0 && waiting >= submit.length_max;
+        if is_limited && is_full {
             let description = "pending jobs in this partition (max_length)";
             return Ok(Err(JobRejection::Limit(submit.length_max, description)));
         }
@@ -243,13 +244,10 @@ impl Shard<'_, '_> {
     /// order, even within one millisecond.
     fn next_id(&mut self, partition: Partition) -> Result<(ItemId, u64), StoreError> {
         let [a, b, c, d, ..] = partition.queue;
+        let queue_bits = u64::from(u32::from_be_bytes([a, b, c, d]));
         for _ in 0..ID_ATTEMPTS_MAX {
             let number = self.next_number(partition)?;
-            let id = ItemId::new(
-                self.meta.now_ms,
-                partition.slot,
-                number << 32 | u64::from(u32::from_be_bytes([a, b, c, d])),
-            );
+            let id = ItemId::new(self.meta.now_ms, partition.slot, number << 32 | queue_bits);
             // Skip an ID that is taken: another queue in this slot could have a name crafted to
             // produce the same IDs.
             if Some(id) > self.meta.job_id_max || self.job(id)?.is_none() {

@@ -144,7 +144,7 @@ pub enum JobRequest {
 pub struct JobChange {
     pub due: Option<Due>,
     pub payload: Option<Bytes>,
-    /// Replaces the headers that it has.
+    /// The headers that are set here replace the job's. The job keeps its other headers.
     pub headers: Option<Box<Headers>>,
     pub priority: Option<u8>,
 }
@@ -279,7 +279,7 @@ pub enum ParentState {
 }
 
 impl ParentState {
-    /// Whether a child in this state must be kept.
+    /// Whether this parent still needs a finished child in the state `child`.
     fn needs(self, child: JobState) -> bool {
         self == Self::Unfinished || self == Self::Retryable && child != JobState::Succeeded
     }

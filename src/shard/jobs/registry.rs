@@ -9,7 +9,7 @@ use boomerang_schema::{StoreError, table};
 use super::{JobEffect, JobRejection, JobReply, WorkerAction};
 use crate::Shard;
 
-/// Maximum number of queues per namespace, unless its quota has another.
+/// Maximum number of queues per namespace, unless its quota sets another limit.
 const QUEUES_DEFAULT: u64 = 1_000;
 /// Maximum number of workers per namespace.
 const WORKERS_MAX: u32 = 10_000;
@@ -26,8 +26,9 @@ impl Shard<'_, '_> {
         Ok(self.quota(Owner::whole_namespace(namespace))?.queues.unwrap_or(QUEUES_DEFAULT))
     }
 
-    /// Jobs may create four fifths of the namespace's queues, so that operators can still create
-    /// the rest. A client may create four times as many as it leaves for the other clients.
+    /// Creates a queue for a client's first job. Only four fifths of the namespace's limit can be
+    /// used this way, so that operators can still create queues. A client's own limit is four times
+    /// the number that is still free, so that it leaves some for the other clients.
     pub(super) fn create_queue(
         &mut self,
         owner: Owner,

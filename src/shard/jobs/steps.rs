@@ -8,6 +8,10 @@
 //! A worker also records the failure of a step's function. If the step has attempts left, it is
 //! pending, and the worker fails the attempt. Otherwise the failure is its outcome.
 //!
+//! A step is *open* if recording it stores a new state: it is new, or is to be tried again.
+//! Otherwise it is *settled*. Each pending step remembers the number of the *request* that last
+//! recorded it. The job wakes once no step of that request is still waiting.
+//!
 //! Invariants:
 //!
 //! 1. A step that has ended never changes, except that a replay reopens the failures that the
@@ -132,12 +136,13 @@ impl Signal {
         job.steps.iter().flat_map(|steps| &steps.entries).any(|entry| {
             entry.kind == JobStepKind::Wait
                 && entry.name_hash == name_hash
-                && entry.pending.is_some_and(|step| is_open(step, now_ms))
+                && entry.pending.is_some_and(|step| is_waiting(step, now_ms))
         })
     }
 }
 
-/// After a collision, a job would confuse two of its own steps.
+/// Hashes a step's name or a signal's idempotency key. 64 bits suffice, because a collision only
+/// makes a job confuse two of its own steps.
 pub fn short_hash(text: &str) -> u64 {
     let hash = KeyKind::Step.hash_key(text).unwrap_or_default();
     u64::from_be_bytes(*hash.first_chunk().expect("a hash has 16 bytes"))
@@ -150,17 +155,17 @@ fn find(steps: &JobSteps, kind: JobStepKind, name_hash: u64, occurrence: u32) ->
     (0..).zip(&steps.entries).find(|(_, entry)| is_match(entry)).map(|(number, _)| number)
 }
 
-/// Steps and signals each have these limits. `used` is their number and size so far.
+/// Checks the number and size of a job's steps, or of its signals, which are counted separately.
 fn check_limits(
-    used: (usize, u64),
+    (used_count, used_bytes): (usize, u64),
     (new_count, new_bytes): (usize, usize),
     [count_name, bytes_name]: [&'static str; 2],
     rejection: fn(u64, &'static str) -> JobRejection,
 ) -> Result<(), JobRejection> {
-    if used.0 + new_count > JobSteps::COUNT_MAX {
+    if used_count + new_count > JobSteps::COUNT_MAX {
         return Err(rejection(JobSteps::COUNT_MAX as u64, count_name));
     }
-    if new_bytes > 0 && used.1 + new_bytes as u64 > JobSteps::BYTES_MAX {
+    if new_bytes > 0 && used_bytes + new_bytes as u64 > JobSteps::BYTES_MAX {
         return Err(rejection(JobSteps::BYTES_MAX, bytes_name));
     }
     Ok(())
@@ -172,7 +177,7 @@ fn start_of(id: ItemId, elapsed_ms: u64, now_ms: InstantMs) -> InstantMs {
 }
 
 /// False once the step's time has passed, even if its end is not stored yet.
-fn is_open(step: PendingStep, now_ms: InstantMs) -> bool {
+fn is_waiting(step: PendingStep, now_ms: InstantMs) -> bool {
     step.until_ms.is_none_or(|until_ms| until_ms > now_ms)
 }
 
@@ -206,7 +211,7 @@ pub(super) fn suspend(job: &mut JobRow, now_ms: InstantMs) -> InstantMs {
 /// Wakes the job if the last step of `request` has ended. The job must be unindexed.
 pub(super) fn wake(job: &mut JobRow, request: u32, now_ms: InstantMs) {
     let steps = job.steps.get_or_insert_default();
-    if steps.pending().any(|(.., step)| step.request == request && is_open(step, now_ms))
+    if steps.pending().any(|(.., step)| step.request == request && is_waiting(step, now_ms))
         || Fault::LoseWakeup.is_on()
     {
         return;
@@ -429,7 +434,8 @@ impl Shard<'_, '_> {
             }
             let is_restarted = Fault::RestartChild.is_on() && old.task.is_some();
             if !entry.is_open() && !is_restarted {
-                // With this, a worker reports that only other branches have followed a failure.
+                // By recording a failed step again, the worker reports that the handler has not
+                // survived the failure: only its other branches have continued.
                 entry.failure = entry.failure.map(|_| FailureStage::Seen);
                 if self.time_out(&mut old) {
                     self.put_job_step(id, steps, (number, old_bytes), &old);
@@ -519,34 +525,40 @@ impl Shard<'_, '_> {
             return Ok(JobReply::Rejected(JobRejection::WrongState(job.state)));
         }
         waits.sort_by_key(|(_, wait)| wait.occurrence);
-        let open =
-            waits.iter().find(|(_, wait)| wait.pending.is_some_and(|step| is_open(step, now_ms)));
-        let open = open.map(|(number, _)| *number);
-        if open.is_none() && Fault::DropEarlySignal.is_on() {
+        let pending_wait = waits
+            .iter()
+            .find(|(_, wait)| wait.pending.is_some_and(|step| is_waiting(step, now_ms)));
+        // Without a pending wait, the signal is stored as the result of a future one.
+        let pending_number = pending_wait.map(|(number, _)| *number);
+        if pending_number.is_none() && Fault::DropEarlySignal.is_on() {
             return Ok(JobReply::Changed(1));
         }
-        let used = (1..).zip(&waits).take_while(|(next, (_, wait))| wait.occurrence == *next);
-        let occurrence = used.last().map_or(1, |(last, _)| last + 1);
+        let consecutive =
+            (1..).zip(&waits).take_while(|(next, (_, wait))| wait.occurrence == *next);
+        let free_occurrence = consecutive.last().map_or(1, |(last, _)| last + 1);
         let new_bytes = JobStepRow::OVERHEAD_BYTES + name.len() + payload.len();
         let used = (steps.signals as usize, steps.signal_bytes);
         let names = ["signals that came before their wait", "bytes of signals"];
-        if let Err(rejection) =
-            check_limits(used, (open.is_none().into(), new_bytes), names, JobRejection::SignalLimit)
-        {
+        if let Err(rejection) = check_limits(
+            used,
+            (pending_number.is_none().into(), new_bytes),
+            names,
+            JobRejection::SignalLimit,
+        ) {
             return Ok(JobReply::Rejected(rejection));
         }
         self.change_steps(id, &mut job, |shard, job| {
             let steps = job.steps.get_or_insert_default();
-            let mut row = match open {
+            let mut row = match pending_number {
                 Some(number) => shard.job_step(id, number)?,
-                None => JobStepRow::pending(JobStepKind::Wait, name, occurrence, now_ms),
+                None => JobStepRow::pending(JobStepKind::Wait, name, free_occurrence, now_ms),
             };
-            let old_bytes = open.map_or(0, |_| row.bytes());
-            let number = open.unwrap_or_else(|| Self::add_step(steps, &row));
+            let old_bytes = pending_number.map_or(0, |_| row.bytes());
+            let number = pending_number.unwrap_or_else(|| Self::add_step(steps, &row));
             row.state = JobStepState::Succeeded;
             row.ended_ms = now_ms;
             row.result = payload;
-            steps.signals += u32::from(open.is_none());
+            steps.signals += u32::from(pending_number.is_none());
             steps.signal_bytes += row.bytes() - old_bytes;
             steps.entries[number as usize].signal_hash = signal_hash;
             if let Some(request) = shard.put_job_step(id, steps, (number, old_bytes), &row) {

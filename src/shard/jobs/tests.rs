@@ -113,6 +113,7 @@ impl TestShard {
         Ok(shard)
     }
 
+    /// The rows of the shard, except those of usage and of the audit log.
     pub(super) fn rows(&self) -> impl Iterator<Item = (StateKey, &[u8])> {
         self.rows.0.iter().filter_map(|(key, value)| {
             let (_, key) = StateKey::parse(key.as_ref()).expect("valid state key");
@@ -287,7 +288,8 @@ impl TestShard {
                 reply,
             ) => {
                 let (token, granted_until_ms) = self.granted.get_mut(&lease.id).unwrap();
-                match (*token == lease.token && now_ms < *granted_until_ms, reply) {
+                let is_lease_valid = *token == lease.token && now_ms < *granted_until_ms;
+                match (is_lease_valid, reply) {
                     (true, JobReply::Extended { until_ms, .. })
                         if until_ms >= *granted_until_ms =>
                     {
@@ -595,14 +597,17 @@ fn shard_with_leased_job(at_ms: InstantMs) -> (TestShard, ItemId) {
 
 #[test]
 fn lease_expiry_accounts_for_leader_change_and_clock_repair() {
-    let mut elected = shard_with_leased_job(1);
-    let mut repaired = shard_with_leased_job(9_000_000);
-    elected.0.elections = 1;
-    repaired.0.meta.now_ms = 1;
-    repaired.0.apply_and_check(0, JobRequest::RewindClock(repaired.1)).unwrap();
-    for ((mut shard, id), duration_ms) in
-        [(shard_with_leased_job(1), 20_000), (elected, 21_000), (repaired, 20_000)]
-    {
+    // A new leader adds a grace period of one second.
+    let (mut elected, elected_id) = shard_with_leased_job(1);
+    elected.elections = 1;
+    let (mut repaired, repaired_id) = shard_with_leased_job(9_000_000);
+    repaired.meta.now_ms = 1;
+    repaired.apply_and_check(0, JobRequest::RewindClock(repaired_id)).unwrap();
+    for ((mut shard, id), duration_ms) in [
+        (shard_with_leased_job(1), 20_000),
+        ((elected, elected_id), 21_000),
+        ((repaired, repaired_id), 20_000),
+    ] {
         for (elapsed_ms, state) in [(duration_ms - 1, JobState::Running), (1, JobState::Waiting)] {
             shard.apply_and_check(elapsed_ms, JobRequest::Deadline(id)).unwrap();
             assert_eq!(
@@ -660,6 +665,7 @@ fn dropped_attempts_stop_counting_against_quota() {
         shard.apply_and_check(1, JobRequest::Finish(lease, release)).unwrap();
         sizes.push(shard.jobs()[&id].attempt_bytes);
     }
+    // An attempt counts as 128 bytes, plus 10 for its output and error.
     assert_eq!(sizes[sizes.len() - 3..], [u64::from(JobRow::ATTEMPTS_RETAINED) * (128 + 10); 3]);
 }
 

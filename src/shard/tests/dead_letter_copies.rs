@@ -99,6 +99,7 @@ fn copy_counts_as_a_task_until_its_dead_letter_is_purged_or_replayed() {
 #[test]
 fn copy_ends_if_it_is_declined_or_its_runs_keep_failing() {
     let gone = Failure { is_final: true, ..Failure::new(FailureClass::BadStatus, "410") };
+    // The last column is the number of attempts before the copy is given up.
     for (url, outcome, expected) in [
         ("http://graveyard/", Outcome::Failed(gone), 1),
         ("workflow://triage", failed(FailureClass::BadStatus), 20),

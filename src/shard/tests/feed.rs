@@ -190,7 +190,8 @@ struct Model {
 impl Model {
     fn submit(&mut self, shard: usize, request: Request) -> Reply {
         let batch = batch_at(self.now_ms, request);
-        self.followers[shard].1.push(batch.clone());
+        let (_, unapplied) = &mut self.followers[shard];
+        unapplied.push(batch.clone());
         self.cluster.leaders[shard].apply_unvalidated(vec![batch]).remove(0).replies.remove(0)
     }
 
@@ -231,6 +232,7 @@ impl Model {
         }
     }
 
+    /// Lets the follower catch up, and checks that it could take over with the leader's state.
     fn fail_over(&mut self, shard: usize) -> Result<(), String> {
         let (follower, log) = &mut self.followers[shard];
         follower.apply_unvalidated(std::mem::take(log));
@@ -373,8 +375,9 @@ fn simulate(rng: &mut StdRng, is_lossy: bool) -> Result<(), String> {
         return Err(format!("unjustified gaps: {:?}", model.gaps));
     }
     for finish in &model.unread {
+        let (finish_shard, finish_ms, ..) = *finish;
         let covers = |(shard, gap): &(usize, Gap)| {
-            *shard == finish.0 && (gap.from_ms..=gap.until_ms).contains(&finish.1)
+            *shard == finish_shard && (gap.from_ms..=gap.until_ms).contains(&finish_ms)
         };
         if !model.gaps.iter().any(covers) {
             return Err(format!("{finish:?} is missing, and lies in no gap"));

@@ -1,4 +1,5 @@
-//! The invariants between the rows of a shard.
+//! Checks the invariants between the rows of a shard. `validate` visits every row, checks it, and
+//! adds it to a tally. It then compares the stored indexes and counters with that tally.
 
 use super::*;
 

@@ -454,6 +454,8 @@ fn replay_is_independent_of_chunking() {
 
 #[test]
 fn due_index_start_never_passes_first_row() {
+    // Applies the requests, and returns where scans of the due-time index start. A request with a
+    // due time creates a task, and one without is a probe.
     let index_start = |requests: &[(&str, Option<u64>)]| {
         let mut shard = TestShard::default();
         let mut probe = shard.probe();
@@ -532,7 +534,7 @@ impl TestShard {
         self.apply_unvalidated(vec![batch]).remove(0).replies.remove(0)
     }
 
-    /// All rows that belong to a slot, in the form in which they are imported.
+    /// All rows that belong to a slot, as they are imported: without the two bytes of the group ID.
     fn slot_rows(&self) -> Vec<(bytes::Bytes, bytes::Bytes)> {
         let rows = self
             .rows
@@ -764,6 +766,7 @@ fn random_log(rng: &mut StdRng) -> Vec<Batch> {
             })
         },
     ];
+    // A name is the random part of a task ID. Requests pick any name, so many refer to no task.
     let names: Vec<u64> = (0..120).collect();
     let mut unused_names = names.clone();
     let mut now_ms = 1_000;
@@ -1124,6 +1127,7 @@ fn cancel_targets_only_jobs_that_may_exist() {
         Policy { callback: Callback::new(Protocol::Queue, "mail").unwrap(), ..three_attempts() };
     let own_key = format!("{}/0/1", id_of("a"));
     let child_key = format!("{}/0/1/{}", id_of("a"), id_of("b"));
+    // The task's options, the requests, and the idempotency key of the job to cancel, if any.
     let cases = [
         ("", "cancel a not-dispatched", None),
         ("name=n", "cancel a in-flight=0.1", Some(&own_key)),
@@ -1180,7 +1184,8 @@ fn cancel_targets_only_jobs_that_may_exist() {
 fn history_is_limited_per_namespace_and_hour() {
     const HOUR: u64 = 3_600_000;
     let mut shard = TestShard::default();
-    // Finishes `count` tasks of the busy client and one task of the quiet client.
+    // Finishes `count` tasks of the busy client and one task of the quiet client, with a limit of
+    // 40 entries. Returns the history rows of each, and the busy one's (stored, omitted) this hour.
     let finish_tasks = |shard: &mut TestShard, now_ms: u64, count: u64| {
         let mut requests = Vec::new();
         for (name, n) in
@@ -1329,5 +1334,6 @@ fn history_is_optional_and_pruned_by_hour() {
         shard.apply(vec![Batch { now_ms: 3 * HOUR, requests, ..Batch::default() }]);
         shard.rows.0.len()
     };
+    // The rows that remain: three per hour, and two usage rows while any hour remains.
     assert_eq!((prune(HOUR - 1), prune(HOUR), prune(2 * HOUR + 9), prune(9 * HOUR)), (11, 8, 5, 0));
 }

@@ -2,8 +2,8 @@
 //! and counts. The other generators spread their requests over many objects, and so never reach the
 //! states in which one object has hundreds of something.
 //!
-//! This module has the method and the requests for a task. Those for a job and for a workflow run
-//! are beside their invariants. Tests are built with overflow checks.
+//! This module has the shared driver, [`apply_pile`], and the requests for a task. Those for a job
+//! and for a workflow run are beside their invariants. Any arithmetic overflow fails a test.
 
 use boomerang_schema::rows::restore::{OverdueAction, Resume};
 use boomerang_schema::work::UNITS_PER_REQUEST_MAX;
@@ -92,20 +92,21 @@ pub(crate) fn dead_letter_request(rows: &MemoryRows, rng: &mut StdRng) -> Option
     })
 }
 
-/// Applies one entry, which gets its other fields from `empty`.
+/// Applies one entry, which gets its policies and limits from `template`.
 ///
-/// The entry mixes a few of the `kinds` of requests, or all of them. `request` builds one of a kind
-/// from the state that the earlier ones have left, and from the entry's time.
+/// The entry mixes a few of the request kinds `0..kinds`, or all of them. `request` builds one of a
+/// given kind from the entry's time and a preview: a copy of the rows with the earlier requests
+/// applied.
 pub(crate) fn apply_pile(
     (rows, meta): (&mut MemoryRows, &mut ShardMetaRow),
-    empty: Batch,
+    template: Batch,
     kinds: usize,
     rng: &mut StdRng,
     mut request: impl FnMut(&MemoryRows, &mut StdRng, usize, InstantMs) -> Option<Request>,
 ) {
     let now_ms = meta.now_ms.max(START_MS) + pick(rng, &[0, 0, 0, 1, 5_000, 1 << 35]);
     let entry = rows::Applied { term: 1, index: rng.random::<u32>().into() };
-    let empty = Batch { now_ms, watermark_ms: now_ms, entry, ..empty };
+    let template = Batch { now_ms, watermark_ms: now_ms, entry, ..template };
     let mixed_kinds = pick(rng, &[1, 2, 3, 5, kinds]);
     let mixture = (0..kinds).sample(rng, mixed_kinds);
     let mut preview_rows = rows.clone();
@@ -114,11 +115,11 @@ pub(crate) fn apply_pile(
     for _ in 0..pick(rng, &[4, 100, REQUESTS_MAX]) {
         let kind = pick(rng, &mixture);
         let Some(request) = request(&preview_rows, rng, kind, now_ms) else { continue };
-        let batch = Batch { requests: vec![request.clone()], ..empty.clone() };
+        let batch = Batch { requests: vec![request.clone()], ..template.clone() };
         apply_entry(&mut preview_rows, &mut preview_meta, batch);
         requests.push(request);
     }
-    apply_entry(rows, meta, Batch { requests, ..empty });
+    apply_entry(rows, meta, Batch { requests, ..template });
     for (key, _) in table::DeadLetter::range(GROUP).all_rows(rows).unwrap() {
         assert!(key.id.died_ms <= now_ms, "{} is dated after {now_ms}", key.id);
     }
@@ -139,10 +140,59 @@ fn apply_entry(rows: &mut MemoryRows, meta: &mut ShardMetaRow, batch: Batch) {
     rows.store(overlay.into_writes());
 }
 
-const TASK_KINDS: usize = 16;
+#[derive(Clone, Copy)]
+enum TaskAction {
+    Succeed,
+    Fail,
+    Detach,
+    CatchUp,
+    Postpone,
+    Backfill,
+    Trigger,
+    Edit,
+    Pause,
+    Cancel,
+    ParkOrUnpark,
+    /// A request that follows a restore or a clock repair.
+    Recover,
+    ReplayOrRemoveDeadLetter,
+    Create,
+}
 
-/// Creates the round's task again. `identity` selects what makes it the same task.
-fn create(rows: &MemoryRows, rng: &mut StdRng, identity: usize, now_ms: InstantMs) -> Request {
+/// The action of each request kind. An action that is listed twice is twice as likely.
+const TASK_ACTIONS: [TaskAction; 16] = [
+    TaskAction::Succeed,
+    TaskAction::Fail,
+    TaskAction::Fail,
+    TaskAction::Detach,
+    TaskAction::Detach,
+    TaskAction::CatchUp,
+    TaskAction::Postpone,
+    TaskAction::Backfill,
+    TaskAction::Trigger,
+    TaskAction::Edit,
+    TaskAction::Pause,
+    TaskAction::Cancel,
+    TaskAction::ParkOrUnpark,
+    TaskAction::Recover,
+    TaskAction::ReplayOrRemoveDeadLetter,
+    TaskAction::Create,
+];
+
+/// What makes all create requests of a round refer to the same task.
+#[derive(Clone, Copy, PartialEq)]
+enum Identity {
+    TaskKey,
+    ScheduleName,
+    IdempotencyKey,
+    Sender,
+}
+
+const IDENTITIES: [Identity; 4] =
+    [Identity::TaskKey, Identity::ScheduleName, Identity::IdempotencyKey, Identity::Sender];
+
+/// Creates the round's task again.
+fn create(rows: &MemoryRows, rng: &mut StdRng, identity: Identity, now_ms: InstantMs) -> Request {
     let hash = IdempotencyHash([0; 16]);
     let due_ms = extreme_time(rng, now_ms);
     let recurrence = Recurrence {
@@ -153,9 +203,9 @@ fn create(rows: &MemoryRows, rng: &mut StdRng, identity: usize, now_ms: InstantM
         until_ms: rng.random_bool(0.2).then(|| extreme_time(rng, now_ms).max(due_ms)),
     };
     let mut tags = Tags::new("n", [("k".into(), "v".into())]).unwrap();
-    tags.key = (identity == 0).then(|| "key".to_owned());
+    tags.key = (identity == Identity::TaskKey).then(|| "key".to_owned());
     let key = tags.key_hash(owner("me")).unwrap_or(hash);
-    let held =
+    let key_holder =
         Key::task_key(GROUP, key).read(rows).unwrap().map(|TaskKeyRow { holder, .. }| {
             let may_have_started = holder.created_at() < now_ms && rng.random();
             let status = if may_have_started {
@@ -176,29 +226,35 @@ fn create(rows: &MemoryRows, rng: &mut StdRng, identity: usize, now_ms: InstantM
         client: client("me"),
         policy: 0,
         due_ms,
-        recurrence: (identity == 1 || rng.random_bool(0.7)).then_some(recurrence),
+        recurrence: (identity == Identity::ScheduleName || rng.random_bool(0.7))
+            .then_some(recurrence),
         tags: Some(tags),
-        idempotency: (identity == 2).then_some(Idempotency {
+        idempotency: (identity == Identity::IdempotencyKey).then_some(Idempotency {
             hash,
             expires_ms,
             request_hash: None,
         }),
-        sequence: (identity == 3).then(|| {
+        sequence: (identity == Identity::Sender).then(|| {
             let number = extreme_number(rng).max(1);
             SenderSequence { sender: hash, number, acknowledged_below: number.min(1) }
         }),
         payload: vec![b'p'; pick(rng, &[1, 2_000])].into(),
         headers: None,
-        schedule: (identity == 1).then_some(schedule),
+        schedule: (identity == Identity::ScheduleName).then_some(schedule),
         timetable: None,
         expires_after_ms: if rng.random_bool(0.2) { extreme_number(rng) } else { 0 },
         over_quota: false,
-        on_conflict: pick(rng, &[OnKeyConflict::Keep, OnKeyConflict::Replace(held)]),
+        on_conflict: pick(rng, &[OnKeyConflict::Keep, OnKeyConflict::Replace(key_holder)]),
     })
 }
 
-/// A request for the task, or for one of the tasks and dead letters that it has produced.
-fn task_request(rows: &MemoryRows, rng: &mut StdRng, kind: usize, now_ms: u64) -> Option<Request> {
+/// A request for the round's task, or for one of the tasks that it has produced.
+fn task_request(
+    rows: &MemoryRows,
+    rng: &mut StdRng,
+    action: TaskAction,
+    now_ms: u64,
+) -> Option<Request> {
     let (id, task, cursor) = due_task(rows, rng)?;
     let CursorRow { occurrence, attempt, .. } = cursor;
     let access_scope = AccessScope::Own(task.owner);
@@ -214,14 +270,17 @@ fn task_request(rows: &MemoryRows, rng: &mut StdRng, kind: usize, now_ms: u64) -
     // The leader proposes its own requests only for tasks that are due.
     let if_due =
         |request| (cursor.timer_ms() <= now_ms && !cursor.waits_on_order).then_some(request);
-    match kind {
-        0..3 => if_due(settle(id, &cursor, kind > 0, rng)),
-        3 | 4 => {
+    match action {
+        TaskAction::Succeed => if_due(settle(id, &cursor, false, rng)),
+        TaskAction::Fail => if_due(settle(id, &cursor, true, rng)),
+        TaskAction::Detach => {
             if_due(Request::Detach(Detach { id, occurrence, child_task: new_id(rng), plan: None }))
         }
-        5 => if_due(Request::CatchUp(CatchUp { id, occurrence, plan: None })),
-        6 => if_due(Request::Postpone(Postpone { id, occurrence, until_ms: now_ms + 1 })),
-        7 => {
+        TaskAction::CatchUp => if_due(Request::CatchUp(CatchUp { id, occurrence, plan: None })),
+        TaskAction::Postpone => {
+            if_due(Request::Postpone(Postpone { id, occurrence, until_ms: now_ms + 1 }))
+        }
+        TaskAction::Backfill => {
             let from_ms = task.first_due_ms;
             let interval_ms = task.recurrence?.interval_ms;
             let until_ms = from_ms.saturating_add(interval_ms.saturating_mul(pick(rng, &[0, 99])));
@@ -230,14 +289,14 @@ fn task_request(rows: &MemoryRows, rng: &mut StdRng, kind: usize, now_ms: u64) -
             let backfill = Backfill { id, access_scope, from_ms, until_ms, child_tasks, timetable };
             (until_ms < now_ms).then_some(Request::Backfill(backfill))
         }
-        8 => Some(Request::Trigger(Trigger {
+        TaskAction::Trigger => Some(Request::Trigger(Trigger {
             id,
             access_scope,
             dispatch_status,
             copy: new_id(rng),
             idempotency: None,
         })),
-        9 => {
+        TaskAction::Edit => {
             let change = Change {
                 due_ms: rng.random_bool(0.7).then(|| extreme_time(rng, now_ms)),
                 retry: rng.random_bool(0.3).then(|| extreme_retry(rng)),
@@ -246,7 +305,7 @@ fn task_request(rows: &MemoryRows, rng: &mut StdRng, kind: usize, now_ms: u64) -
             let edit = Edit { id, access_scope, dispatch_status, version: None, change };
             (task.kind == TaskKind::Created).then_some(Request::Edit(edit))
         }
-        10 => Some(Request::Pause(Pause {
+        TaskAction::Pause => Some(Request::Pause(Pause {
             id,
             access_scope,
             paused: rng.random_bool(0.3),
@@ -254,9 +313,13 @@ fn task_request(rows: &MemoryRows, rng: &mut StdRng, kind: usize, now_ms: u64) -
             note: None,
             plan: None,
         })),
-        11 => Some(Request::Cancel(Cancel { id, access_scope, dispatch_status, by: None })),
-        12 if cursor.is_parked() => Some(Request::Wait(Box::new(WaitRequest::Unpark(vec![id])))),
-        12 => if_due(Request::Wait(Box::new(WaitRequest::Park(Park {
+        TaskAction::Cancel => {
+            Some(Request::Cancel(Cancel { id, access_scope, dispatch_status, by: None }))
+        }
+        TaskAction::ParkOrUnpark if cursor.is_parked() => {
+            Some(Request::Wait(Box::new(WaitRequest::Unpark(vec![id]))))
+        }
+        TaskAction::ParkOrUnpark => if_due(Request::Wait(Box::new(WaitRequest::Park(Park {
             id,
             version: task.version,
             due_ms: cursor.timer_ms(),
@@ -266,8 +329,9 @@ fn task_request(rows: &MemoryRows, rng: &mut StdRng, kind: usize, now_ms: u64) -
             maybe_in_flight: rng.random(),
             term: 1,
         })))),
-        _ if rng.random() => if_due(Request::SettleOverdue(id)),
-        _ => Some(pick(
+        TaskAction::ReplayOrRemoveDeadLetter | TaskAction::Create => unreachable!(),
+        TaskAction::Recover if rng.random() => if_due(Request::SettleOverdue(id)),
+        TaskAction::Recover => Some(pick(
             rng,
             &[
                 Request::Replan(id),
@@ -287,26 +351,26 @@ fn requests_pile_up_on_one_task() {
     for seed in seed::rounds(12) {
         let rng = &mut seed.rng();
         let dead_letter = rng.random_bool(0.3).then(|| "tcp://graveyard:1".into());
-        let empty = Batch {
+        let template = Batch {
             history_per_namespace_max: pick(rng, &[0, 40, u64::MAX]),
             policies: vec![Policy { dead_letter, ..policy(extreme_retry(rng)) }],
             ..Batch::default()
         };
-        let identity = rng.random_range(0..4);
+        let identity_index: usize = rng.random_range(0..IDENTITIES.len());
+        let identity = IDENTITIES[identity_index];
         let mut shard = TestShard::default();
         for _ in 0..ENTRIES_PER_ROUND {
             let state = (&mut shard.rows, &mut shard.meta);
             apply_pile(
                 state,
-                empty.clone(),
-                TASK_KINDS,
+                template.clone(),
+                TASK_ACTIONS.len(),
                 rng,
-                |rows, rng, kind, now_ms| match kind {
-                    14 => dead_letter_request(rows, rng),
-                    _ if kind == 15 || due_task(rows, rng).is_none() => {
-                        Some(create(rows, rng, identity, now_ms))
-                    }
-                    _ => task_request(rows, rng, kind, now_ms),
+                |rows, rng, kind, now_ms| match TASK_ACTIONS[kind] {
+                    TaskAction::ReplayOrRemoveDeadLetter => dead_letter_request(rows, rng),
+                    TaskAction::Create => Some(create(rows, rng, identity, now_ms)),
+                    _ if due_task(rows, rng).is_none() => Some(create(rows, rng, identity, now_ms)),
+                    action => task_request(rows, rng, action, now_ms),
                 },
             );
             shard.validate();

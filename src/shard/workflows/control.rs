@@ -113,6 +113,7 @@ impl Shard<'_, '_> {
             driver.schedule_full_pass();
         }
         driver.drive()?;
+        // The run may have started, so reply as for a task whose first attempt was dispatched.
         Ok(Some(Reply::TooLate { occurrence: 0, attempt: 1 }))
     }
 }
@@ -158,9 +159,8 @@ impl Driver<'_, '_, '_> {
     }
 
     fn pause(&mut self, paused: bool, caller: &ClientId) -> Option<RunRejection> {
-        if self.run.phase == Phase::Ended
-            || paused && !self.run.is_paused && self.run.verdict.is_some()
-        {
+        let pauses_ending_run = paused && !self.run.is_paused && self.run.verdict.is_some();
+        if self.run.phase == Phase::Ended || pauses_ending_run {
             return Some(RunRejection::TooLate("the run has ended or is ending"));
         }
         if std::mem::replace(&mut self.run.is_paused, paused) != paused {
@@ -263,8 +263,9 @@ impl Driver<'_, '_, '_> {
         caller: &ClientId,
     ) -> ControlResult {
         let row = self.step(step_ref)?;
-        if wait == Wait::Signal && (row.state == StepState::Succeeded || row.report == Some(Ok(())))
-        {
+        let is_repeated_signal = wait == Wait::Signal
+            && (row.state == StepState::Succeeded || row.report == Some(Ok(())));
+        if is_repeated_signal {
             return Ok(None);
         }
         if row.state.has_ended() || row.report.is_some() {

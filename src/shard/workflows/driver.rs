@@ -1,6 +1,9 @@
 //! The driver holds one run's state while a command is applied to it: its rows, its worklist and
 //! its work budget.
 //!
+//! A run's rows are keyed by their kind and a step. A row of the whole run, such as its input, uses
+//! step 0, and a page of the worklist or history uses its page number.
+//!
 //! Work is measured in units. It costs one unit to evaluate a step, follow an edge between steps,
 //! handle a child step, or read or write [`UNIT_BYTES`]. The budgets determine how far a log entry
 //! advances a run. Replicas with different budgets would diverge, so the budgets are part of the

@@ -2,6 +2,8 @@
 //! a limited number run at a time. Their outputs are gathered into a list, if it fits in one
 //! value. Rows used: step, items, output.
 //!
+//! Children get their turn in index order. Those that have had it are *released*.
+//!
 //! Tasks are delivered concurrently. After a child with a job for an ordered queue, the next child
 //! therefore starts only once the queue has accepted that job.
 
@@ -38,7 +40,8 @@ impl Driver<'_, '_, '_> {
         // After a retry, the child steps may already exist.
         if row.fan_out.is_none() {
             let children = match fan_out.oversized_source(scope) {
-                // Each child reads its item when it starts.
+                // The items are another fan-out's outputs, which did not fit in one list. Each
+                // child reads its item when it starts.
                 Some(source) => {
                     let count = self.step(source)?.children() as usize;
                     vec![Child { work: 0, item: Json::default() }; count]

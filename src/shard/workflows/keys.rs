@@ -61,7 +61,8 @@ impl Driver<'_, '_, '_> {
         if let Some(hash) = self.spec.idempotency {
             self.shard.put_idempotency_alias(hash, self.spec.owner, holder_id)?;
         }
-        self.shard.started_reply(holder_id, !replaced, replaced).map(Some)
+        let duplicate = !replaced;
+        self.shard.started_reply(holder_id, duplicate, replaced).map(Some)
     }
 
     /// Replaces the content and due time of a run that has not started. The run keeps its pause and

@@ -1,4 +1,8 @@
 //! A run's state transitions: the driver loop, timeouts, stopping, and the final outcome.
+//!
+//! The run's *verdict* is its outcome, which can be set before the run ends. In the phase
+//! `Running`, the ordinary steps execute and then the compensations. In `Closing`, `finally` does.
+//! A *full pass* evaluates every step once, after a change that may affect any of them.
 
 use boomerang_core::{Failure, FailureClass, InstantMs, Protocol};
 use boomerang_faults::Fault;

@@ -30,21 +30,22 @@ impl Driver<'_, '_, '_> {
             return Ok(Some(rewind));
         }
         let mut row = self.step(step)?;
-        // An outdated step runs again even if it succeeded. A step is outdated if one of its
-        // predecessors was reset, if it was compensated, or if the retry starts from it. So are
-        // `finally` and the compensations, except those that a retry of a compensation keeps.
-        let keeps_compensations = from.is_some_and(|from| self.spec.compensations.contains(&from));
-        let is_undone = if keeps_compensations {
+        // A step is *undone* if it was compensated or one of its predecessors was reset. So are
+        // `finally` and the compensations, except those that a retry of a compensation keeps. A
+        // step is *outdated* if it is undone or the retry starts from it. It then runs again even
+        // if it succeeded.
+        let retries_compensation = from.is_some_and(|from| self.spec.compensations.contains(&from));
+        let is_undone = if retries_compensation {
             self.spec.finally == Some(step) || row.state == StepState::Omitted
         } else {
             predecessors.ended() < definition.step.waits_for
                 || self.is_cleanup(step)
                 || self.is_compensated(&definition.step)?
         };
-        let is_outdated = is_undone || from == Some(step) && !keeps_compensations;
+        let is_outdated = is_undone || from == Some(step) && !retries_compensation;
         // A client cancels a compensation to skip it, so it runs again only if it is named.
         let is_unfinished = row.state == StepState::Failed
-            || row.state == StepState::Cancelled && (!keeps_compensations || from == Some(step));
+            || row.state == StepState::Cancelled && (!retries_compensation || from == Some(step));
         if !is_outdated && !is_unfinished {
             if !self.is_cleanup(step) {
                 self.run.ended.add(row.state, definition.step.on_failure);
@@ -64,8 +65,8 @@ impl Driver<'_, '_, '_> {
                 .map(|fan_out| FanOut { count: fan_out.count, ..FanOut::default() });
             // An earlier attempt of a compensation may have undone its step, even if the
             // compensation never starts again. `is_compensated` reads that from the start time.
-            let is_kept = keeps_compensations && definition.step.compensates.is_some();
-            let started_ms = if is_kept { row.started_ms } else { 0 };
+            let keeps_start_time = retries_compensation && definition.step.compensates.is_some();
+            let started_ms = if keeps_start_time { row.started_ms } else { 0 };
             row = StepRow {
                 predecessors,
                 fan_out,

@@ -1,4 +1,4 @@
-//! Starts workflow runs. A run can have two optional keys. An *idempotency key* makes a repeated
+//! Starts workflow runs. Two optional keys affect a start. An *idempotency key* makes a repeated
 //! start request return the existing run. A *concurrency key* limits how many runs with that key
 //! execute at once; the others wait in a queue.
 //!
@@ -96,7 +96,7 @@ impl Shard<'_, '_> {
         }
     }
 
-    /// The key is hashed again, so that its alias differs from its reservation.
+    /// The key of an alias. It is hashed again, so that it differs from that of the reservation.
     fn alias(&self, hash: IdempotencyHash, slot: Slot) -> Idempotency {
         self.run_idempotency(hash_fields(&[&hash.0]).in_slot(slot))
     }
@@ -236,6 +236,7 @@ impl Driver<'_, '_, '_> {
     pub fn update_listings(&mut self, change: i64) {
         let group = self.shard.group;
         let namespace = self.spec.owner.namespace;
+        // The empty name selects the listing of the whole namespace.
         let lists = ["", self.spec.workflow.as_str()].map(|name| list(namespace, name));
         let key_list = self.spec.key.as_ref().map(|key| app_key_list(namespace, &key.text));
         for hash in lists.into_iter().chain(key_list) {

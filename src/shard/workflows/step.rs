@@ -127,8 +127,8 @@ impl Driver<'_, '_, '_> {
         step_ref: StepRef,
         row: &StepRow,
     ) -> Result<Option<String>, StoreError> {
-        let is_exempt = self.is_cleanup(step_ref.step) && !self.run.skips_finally;
-        Ok(match self.run.verdict.filter(|_| !is_exempt) {
+        let survives_verdict = self.is_cleanup(step_ref.step) && !self.run.skips_finally;
+        Ok(match self.run.verdict.filter(|_| !survives_verdict) {
             _ if row.cancel.is_some() => row.cancel.clone(),
             Some(StepState::Failed) => Some("the run has failed".to_owned()),
             Some(_) => Some("the run was cancelled".to_owned()),
@@ -167,7 +167,8 @@ impl Driver<'_, '_, '_> {
         state: StepState,
         reason: String,
     ) -> Result<(), StoreError> {
-        // A cancelled compensation counts as skipped, which would let the next one start.
+        // A timeout stops a compensation by cancelling it. Mark it as failed, because a cancelled
+        // compensation counts as skipped, which would let the next one start.
         let has_timed_out = step.compensates.is_some() && row.cancel.as_deref() == Some(TIMED_OUT);
         let state =
             if has_timed_out && state == StepState::Cancelled { StepState::Failed } else { state };

@@ -155,6 +155,7 @@ impl Driver<'_, '_, '_> {
         let work = &step.work[usize::from(row.work)];
         let now_ms = self.now_ms;
         let resolved = self.render(scope, |scope| work.resolve(scope, now_ms))?;
+        // The due time of the timer task, and whether it is a timeout or the end of a sleep.
         let timer = match &resolved {
             // For callbacks and jobs, the timeout applies to each attempt, so no timer task is
             // needed.
@@ -170,6 +171,7 @@ impl Driver<'_, '_, '_> {
         };
         let delegation = self.delegation(step_ref, work)?;
         let is_job = matches!(resolved, ResolvedWork::Job { .. });
+        // Adds the task that delivers the step. Returns the step's reason, which is empty.
         let mut deliver =
             |callback: Callback, payload: Bytes, version| -> Result<String, StepError> {
                 self.reserve_bytes(callback.endpoint.as_str().len() + payload.len())?;
@@ -267,7 +269,10 @@ impl Driver<'_, '_, '_> {
         // A retry can resume a child run only if the step learns its ID.
         let is_unknown_run = row.job_task.or(row.link).is_none() && self.may_wait_for_stops();
         // A running step has a reason only if its queue has not accepted its job.
-        if must_cancel && (self.waits_for_stops() || is_unknown_run) && row.reason.is_empty() {
+        let is_rejected_by_queue = !row.reason.is_empty();
+        let keeps_task =
+            must_cancel && (self.waits_for_stops() || is_unknown_run) && !is_rejected_by_queue;
+        if keeps_task {
             self.run.active_steps += 1;
         } else {
             self.shard.remove(id, &task, &cursor)?;

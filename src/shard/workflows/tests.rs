@@ -40,12 +40,15 @@ const URL: &str = "http://receiver/";
 /// Maps to slot 0, which holds all runs in these tests.
 const KEY: IdempotencyHash = IdempotencyHash([0; 16]);
 
-struct CountingRows<'a>(&'a MemoryRows, AtomicUsize);
+struct CountingRows<'a> {
+    rows: &'a MemoryRows,
+    reads: AtomicUsize,
+}
 
 impl Rows for CountingRows<'_> {
     fn get(&self, key: &Key) -> Result<Option<Vec<u8>>, StoreError> {
-        self.1.fetch_add(1, Ordering::Relaxed);
-        self.0.get(key)
+        self.reads.fetch_add(1, Ordering::Relaxed);
+        self.rows.get(key)
     }
 }
 
@@ -97,13 +100,13 @@ impl TestShard {
         let now_ms = self.now_ms;
         let entry =
             Batch { now_ms, watermark_ms: now_ms + 1_000, requests, ..Batch::default() }.encode(0);
-        let counting_rows = CountingRows(&self.rows, AtomicUsize::new(0));
+        let counting_rows = CountingRows { rows: &self.rows, reads: AtomicUsize::new(0) };
         let mut overlay = Overlay::new(&counting_rows);
         let applied =
             crate::apply(GROUP, &mut overlay, &mut self.meta, Batch::decode(&entry).unwrap())
                 .unwrap();
         let writes = overlay.into_writes();
-        self.touched_max = self.touched_max.max(writes.len() + counting_rows.1.into_inner());
+        self.touched_max = self.touched_max.max(writes.len() + counting_rows.reads.into_inner());
         self.rows.store(writes);
         self.log.push(entry);
         applied.replies
@@ -269,6 +272,7 @@ impl TestShard {
         }
     }
 
+    /// Lets the finished runs `ids` expire, prunes them, and checks that no row is left.
     fn assert_pruned_after_retention(&mut self, ids: &[ItemId]) {
         for key in self.rows.0.keys() {
             let (_, parsed) = StateKey::parse(key.as_ref()).unwrap();
@@ -535,6 +539,7 @@ fn compare_with_model(rng: &mut StdRng) -> Result<(), String> {
                 if payloads.get(&call.name) != Some(&payload) || !called.insert(call.name.clone()) {
                     return Err(format!("unexpected {call:?} in {definition}"));
                 }
+                // The name is `sNUMBER` or `sNUMBER[CHILD]`.
                 let number: usize = call.name[1..].split('[').next().unwrap().parse().unwrap();
                 requests
                     .extend([call.settle(!nodes[number].fails), call.settle(nodes[number].fails)]);

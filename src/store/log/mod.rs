@@ -18,8 +18,8 @@
 //! - Only the oldest segment is dropped, after the records that make it unnecessary are durable.
 //!
 //! A missing record anywhere but at the end is therefore lost data. So is one that a later record
-//! calls durable: each sync ends with a record that says how far the previous one got. See
-//! [`Log::missing`].
+//! reports as durable: each sync ends with a *sync record*, which holds the last sequence number of
+//! the previous sync. See [`Log::missing`].
 
 pub mod files;
 mod index;
@@ -116,7 +116,7 @@ struct State {
 }
 
 impl State {
-    fn check(&self) -> Result<(), StoreError> {
+    fn check_not_failed(&self) -> Result<(), StoreError> {
         let Some(failure) = &self.failure else { return Ok(()) };
         Err(io_error("write")(io::Error::other(failure.clone())))
     }
@@ -216,7 +216,7 @@ impl Log {
     pub fn write(&self, changes: &[LogWrite]) -> Result<(), StoreError> {
         let changes = changes.iter().map(LogWrite::as_change).collect();
         let mut state = self.state.lock();
-        state.check()?;
+        state.check_not_failed()?;
         state.append(changes, None, self.segment_bytes);
         Ok(())
     }
@@ -240,7 +240,7 @@ impl Log {
     fn write_buffer(&self, output: &mut Output, durable: Option<u64>) -> Result<u64, StoreError> {
         let (chunks, sequence) = {
             let mut state = self.state.lock();
-            state.check()?;
+            state.check_not_failed()?;
             if durable.is_some_and(|durable| state.index.sequence > durable) {
                 state.append(Vec::new(), durable, self.segment_bytes);
             }
@@ -303,6 +303,7 @@ impl Log {
             let rows: Vec<_> = select(&state.index).into_iter().map(with_segment).collect();
             let written = state.written;
             drop(state);
+            // Values are read from the files, so buffered rows must be written first.
             let end = |at: &Location| (at.segment, at.offset as usize + at.length as usize);
             if rows.iter().any(|(.., at)| end(at) > written) {
                 self.flush()?;
@@ -323,7 +324,8 @@ impl Log {
     ) -> Result<Vec<Row>, StoreError> {
         let mut values = Vec::with_capacity(rows.len());
         for run in rows.chunk_by(|(_, first, _), (_, second, _)| first == second) {
-            let name = run[0].1.name();
+            let (_, segment, _) = run[0];
+            let name = segment.name();
             let file = self.files.open(&name, false).map_err(io_error("read"))?;
             for (key, _, at) in run {
                 let mut value = vec![0; at.length as usize];
@@ -351,10 +353,10 @@ impl Log {
         self.drop_segments(|has_few_rows, is_wasteful| has_few_rows && is_wasteful)
     }
 
-    /// `should_drop` learns whether the oldest segment has few live rows, and whether the log is
-    /// more than twice the size of its live rows.
+    /// `should_drop` is told whether the oldest segment has few live rows, and whether the log is
+    /// wasteful: more than twice the size of its live rows, or with a damaged segment.
     fn drop_segments(&self, should_drop: fn(bool, bool) -> bool) -> Result<(), StoreError> {
-        self.state.lock().check()?;
+        self.state.lock().check_not_failed()?;
         let mut copied_bytes = 0;
         while copied_bytes < COPIED_SEGMENTS_MAX * self.segment_bytes
             && let Some(oldest) = self.segment_to_drop(should_drop)

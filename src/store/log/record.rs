@@ -114,9 +114,10 @@ impl<'a> Record<'a> {
         Some(Self { sequence, oldest, changes, durable: durable.map(u64::from_le_bytes) })
     }
 
-    /// Replaces the invalid record number `sequence` at the start of `input`, if the next record
-    /// follows so closely that it cannot have had any changes.
+    /// Returns a substitute for the damaged record number `sequence` at the start of `input`, if
+    /// the next record follows so closely that the damaged one cannot have had any changes.
     pub fn replace_empty(salt: u32, input: &'a [u8], sequence: u64) -> Option<Self> {
+        // Try the sizes of an empty record and of a sync record.
         [None, Some(0)].into_iter().find_map(|durable| {
             let empty = Self { sequence, oldest: 0, changes: Vec::new(), durable };
             let next = Self::decode(salt, input.get(empty.bytes()..)?)?;

@@ -144,6 +144,7 @@ async fn local_callbacks_require_callback_allow() {
         fixture.assert_forbidden(&url, NOT_ALLOWED_ERROR).await;
     }
     fixture.assert_rejected("http://169.254.169.254/latest/meta-data", NOT_ALLOWED_ERROR).await;
+    // The same address, in a short notation.
     fixture.assert_forbidden("http://169.254.43518/latest/meta-data", NOT_ALLOWED_ERROR).await;
     assert_eq!(count.load(Ordering::Relaxed), 0, "the node connected to a forbidden address");
 }
@@ -188,7 +189,7 @@ async fn callbacks_to_cluster_nodes_and_etcd_are_forbidden() {
         fixture.assert_forbidden(&format!("http://0:{port}/"), "unspecified").await;
         fixture.assert_rejected(&format!("tcp://[::]:{port}"), "unspecified").await;
     }
-    // Other addresses are allowed.
+    // Other addresses are allowed. The class is "broken" because the listener closes at once.
     let (address, count) = counting_listener(ANY_LOCAL_PORT).await;
     let (class, text) = fixture.failure(&format!("tcp://{address}")).await;
     assert!(class == "broken" && count.load(Ordering::Relaxed) > 0, "{class}: {text}");

@@ -1,5 +1,5 @@
-//! Access control over real connections: namespace roles, session revocation, JWTs and the audit
-//! log.
+//! Access control over real connections: namespace roles, session revocation, JWTs, the audit log
+//! and the encryption of stored secrets.
 
 use boomerang_service::auth::test_issuer as issuer;
 use boomerang_wire::convert::callback_to;
@@ -268,6 +268,7 @@ async fn audit_log_persists_admin_actions_and_rejected_logins() {
         );
     }
     admin.call(remove_client("orders", Tasks::Reject)).await.unwrap();
+    // Newest first, each as "CLIENT SOURCE ACTION SUBJECT COUNT".
     let entries = async |admin: &Client| {
         let page = admin.call(proto::ListAuditRequest::default()).await.unwrap();
         let lines = page.entries.into_iter().map(|entry| {
@@ -347,6 +348,7 @@ async fn secrets_key_encrypts_webhook_secrets_at_rest() {
         assert_eq!(received.task_id, task_id);
         assert!(received.http.as_ref().is_some_and(|http| http.signed), "{received:?}");
     }
+    // A directory that was used with a key cannot be opened without it.
     let dir = tempfile::tempdir().unwrap();
     let node = NodeProcess::start_in(dir.path(), &encryption_flags);
     drop(node);

@@ -20,7 +20,7 @@ use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair, 
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
-/// How long a certificate is valid that a test lets expire.
+/// The validity of the certificates that expire during a test.
 const SHORT_VALIDITY: Duration = Duration::from_secs(5);
 
 /// Generates a CA and a localhost certificate for each of `names`.
@@ -35,9 +35,14 @@ fn flags(certs: &Certs, name: &str) -> [String; 4] {
     ["--tls-cert".into(), cert, "--tls-key".into(), key]
 }
 
+fn ca_path(certs: &Certs) -> String {
+    let [.., ca] = certs.flags("any");
+    ca
+}
+
 /// Returns client TLS settings that trust the CA of `certs`.
 fn tls(certs: &Certs) -> Tls {
-    Tls::with_authorities(&std::fs::read(&certs.flags("any")[5]).unwrap()).unwrap()
+    Tls::with_authorities(&std::fs::read(ca_path(certs)).unwrap()).unwrap()
 }
 
 fn start(flags: &[String]) -> NodeProcess {
@@ -85,7 +90,7 @@ fn tls_listeners_reject_plaintext() {
     });
     assert_eq!(send_plaintext(tcp, b"\0\0\0\0"), b"", "plaintext should get no response");
     assert_eq!(send_plaintext(http, GET), b"", "plaintext should get no response");
-    let ca = node_certs.flags("any")[5].clone();
+    let ca = ca_path(&node_certs);
     let tool = |flags: &[&str]| {
         let mut command = boomtool();
         command
@@ -161,8 +166,7 @@ async fn login_with_certificate(
     let read = |path: &Path| std::fs::read(path).unwrap();
     let [cert, key] =
         ["pem", "key"].map(|extension| read(&dir.join(format!("{name}.{extension}"))));
-    let tls =
-        Some(Tls::with_identity(Some(&read(ca.flags("any")[5].as_ref())), &cert, &key).unwrap());
+    let tls = Some(Tls::with_identity(Some(&read(ca_path(ca).as_ref())), &cert, &key).unwrap());
     let options = client_options(vec![node.started.tcp.to_string()], Credentials::Certificate);
     Client::connect(Options { tls, ..options }).await
 }
@@ -179,7 +183,7 @@ fn certificate_login_must_name_a_tenants_namespace() {
     let tool = |args: &str| {
         let mut command = boomtool();
         command.current_dir(path).args(["--addr", &node.started.tcp.to_string()]);
-        command.args(["--ca", &node_certs.flags("any")[5]]).args(args.split(' '));
+        command.args(["--ca", &ca_path(&node_certs)]).args(args.split(' '));
         run_to_exit(&mut command, TIMEOUT)
     };
     for args in ["namespace add other", "client add orders --new-password x --role producer@other"]
@@ -391,16 +395,17 @@ fn tls_flags_are_validated_at_startup() {
     let node_certs = certs(dir.path(), &["node"]);
     let data = dir.path().join("data");
     let flags = flags(&node_certs, "node");
+    let [_, cert, _, key] = flags.each_ref().map(String::as_str);
     let peer_flags = node_certs.flags("node");
     let client_and_peer_flags: Vec<&str> =
         flags.iter().chain(&peer_flags).map(String::as_str).collect();
-    let ca = node_certs.flags("any")[5].clone();
+    let ca = ca_path(&node_certs);
     for (invalid_flags, code, expected) in [
-        (&["--tls-cert", &flags[1]][..], 2, "must be set together"),
-        (&["--tls-cert", &flags[1], "--tls-key", "none"], 1, "--tls-key: cannot read none"),
-        (&["--tls-cert", &flags[3], "--tls-key", &flags[3]], 1, "--tls-cert"),
+        (&["--tls-cert", cert][..], 2, "must be set together"),
+        (&["--tls-cert", cert, "--tls-key", "none"], 1, "--tls-key: cannot read none"),
+        (&["--tls-cert", key, "--tls-key", key], 1, "--tls-cert"),
         // The key does not match the certificate.
-        (&["--tls-cert", &ca, "--tls-key", &flags[3]], 1, "--tls-cert"),
+        (&["--tls-cert", &ca, "--tls-key", key], 1, "--tls-cert"),
         // If the peer CA also signed client certificates, every client could authenticate as a
         // node.
         (&[&client_and_peer_flags[..], &["--tls-client-ca", &ca]].concat(), 1, "shares a CA with"),

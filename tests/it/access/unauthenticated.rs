@@ -58,6 +58,7 @@ fn failed_logins_are_throttled_but_sessions_and_keys_work() {
     });
     let (throttled, admitted): (Vec<_>, Vec<_>) =
         responses.partition(|response| response.error_message.contains("too many failed logins"));
+    // The limit admits a burst of 20, and then one per second.
     let expected = 20..=21 + start.elapsed().as_secs() as usize;
     assert!(expected.contains(&admitted.len()), "expected {expected:?} guesses: {admitted:?}");
     let response = throttled

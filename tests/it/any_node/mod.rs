@@ -54,7 +54,7 @@ const REJECTED_PAYLOAD: &str = "unwanted";
 const HOUR_MS: u64 = 3_600_000;
 
 /// Runs the checks sequentially and returns the names of those that failed.
-macro_rules! failed {
+macro_rules! failed_checks {
     ($all:expr, $($file:ident::$check:ident),+ $(,)?) => {{
         let mut names = Vec::new();
         $(
@@ -78,7 +78,7 @@ async fn run_check(name: &str, check: LocalBoxFuture<'_, ()>) -> bool {
 }
 
 async fn run_task_checks(all: &[NodeProcess]) -> Vec<&'static str> {
-    failed!(
+    failed_checks!(
         all,
         tasks::idempotency_key_returns_same_task,
         tasks::update_requires_current_version,
@@ -124,7 +124,7 @@ async fn run_task_checks(all: &[NodeProcess]) -> Vec<&'static str> {
 }
 
 async fn run_job_and_workflow_checks(all: &[NodeProcess]) -> Vec<&'static str> {
-    failed!(
+    failed_checks!(
         all,
         grpc::grpc_worker_polls_and_streams_job_log,
         grpc::grpc_polls_do_not_starve_other_requests,
@@ -180,8 +180,8 @@ async fn on_three_nodes() {
     let mut failed = run_job_and_workflow_checks(&all).boxed_local().await;
     failed.extend(run_task_checks(&all).boxed_local().await);
     // Each of these checks kills the last node in its slice.
-    failed.extend(failed!(&all, timetables::zone_update_survives_failover));
-    failed.extend(failed!(&all[..2], original::session_gets_response_without_quorum));
+    failed.extend(failed_checks!(&all, timetables::zone_update_survives_failover));
+    failed.extend(failed_checks!(&all[..2], original::session_gets_response_without_quorum));
     assert!(failed.is_empty(), "checks failed, see the output above: {failed:#?}");
 }
 

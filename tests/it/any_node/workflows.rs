@@ -218,6 +218,7 @@ pub async fn steps_wait_for_tokens_approvals_and_signals(nodes: &Nodes<'_>) {
     run.post("/signals/go", json!({"payload": "kept"}), 204).await;
     run.post("/steps/yes/approve", json!({}), 409).await;
     let token: String = serde_json::from_slice(&receiver.next().await.payload).unwrap();
+    // Change the last character.
     let forged = format!("{}{}", &token[..token.len() - 1], u8::from(token.ends_with('0')));
     nodes.post("/v1/runs/complete", json!({"token": forged}), 404).await;
     nodes.post("/v1/runs/complete", json!({"token": token, "output": 5}), 204).await;

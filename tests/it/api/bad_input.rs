@@ -2,8 +2,9 @@
 //! clients must be unaffected, and no accepted task may be lost.
 //!
 //! Request and response checks are table-driven: each case has a name, a message, and the expected
-//! status and text. The other tests cover connection behavior: clients that do not read, disconnect
-//! mid-frame, or open many connections.
+//! status and text, in which `...` matches anything. `legacy` and `call_as_original` use the
+//! original Boomerang protocol. The other tests cover connection behavior: clients that do not
+//! read, disconnect mid-frame, or open many connections.
 
 use std::io::Write;
 use std::net::Shutdown;
@@ -38,8 +39,9 @@ struct Fixture {
     node: NodeProcess,
     client: Client,
     receiver: Receiver,
-    /// ID and due time of a task registered before any bad input is sent.
-    early_task: (String, u64),
+    /// A task that is registered before any bad input is sent, and must remain unchanged.
+    early_task_id: String,
+    early_task_due_ms: u64,
 }
 
 impl Fixture {
@@ -48,10 +50,10 @@ impl Fixture {
         let node = NodeProcess::start(flags);
         node.admin().add_client("orders", &receiver.endpoint(), None);
         let mut client = Client::login(node.started.tcp, "orders", &password_of("orders"));
-        let early_task = client.register_once(b"early", HOUR_MS);
+        let (early_task_id, early_task_due_ms) = client.register_once(b"early", HOUR_MS);
         // This task becomes due while the test sends bad input.
         client.register_once(b"meanwhile", 300);
-        Self { node, client, receiver, early_task }
+        Self { node, client, receiver, early_task_id, early_task_due_ms }
     }
 
     fn connect_raw(&self) -> RawConnection {
@@ -84,12 +86,12 @@ impl Fixture {
             }
         }
         let early_task =
-            new_client.get(&self.early_task.0).task.expect("the early task must still exist");
+            new_client.get(&self.early_task_id).task.expect("the early task must still exist");
         let payload = early_task.payload.as_slice();
         let due_ms = early_task.expiration_ms;
         assert_eq!(
             (payload, due_ms),
-            (b"early".as_slice(), self.early_task.1),
+            (b"early".as_slice(), self.early_task_due_ms),
             "the early task must be unchanged"
         );
         assert_eq!(self.node.exit_code(), None, "the node must still be running");
@@ -170,6 +172,7 @@ fn assert_short(texts: &[String]) {
 fn truncated_frame_is_harmless() {
     let fixture = Fixture::new(&[]);
     let full_frame = fixture.client.frame(register(b"half", 0, 0));
+    // Cut within the 4-byte length prefix, right after it, and within the body.
     for cut in [1, 3, 4, 5, full_frame.len() - 1] {
         let mut raw = fixture.connect_raw();
         raw.send_bytes(&full_frame[..cut]);
@@ -220,7 +223,7 @@ fn oversized_frame_gets_error_and_closes_connection() {
     );
     // A request sent before the oversized frame still gets its response first.
     let mut raw = fixture.connect_raw();
-    raw.send_bytes(&fixture.client.frame(get(&fixture.early_task.0)));
+    raw.send_bytes(&fixture.client.frame(get(&fixture.early_task_id)));
     raw.send_bytes(&[0xff; 4]);
     let first = raw.read_response();
     assert!(
@@ -378,7 +381,7 @@ fn responses_and_callbacks_are_rejected_as_requests() {
 #[test]
 fn unknown_or_expired_session_is_rejected() {
     let mut fixture = Fixture::new(&["--session-timeout", "3s"]);
-    let task_id = fixture.early_task.0.clone();
+    let task_id = fixture.early_task_id.clone();
     let requests = || {
         [
             ("get", get(&task_id)),
@@ -492,10 +495,10 @@ fn task_ids_are_checked() {
     let cancel = |task_id: &str| {
         Payload::CancellationRequest(proto::CancellationRequest { task_id: task_id.to_owned() })
     };
-    let get_results = ids.map(|(name, id, status, text)| case(name, get(id), status, text));
-    let get_results = check(get_results, |request| call(&mut raw, &session, request));
-    let cancel_results = ids.map(|(name, id, status, text)| case(name, cancel(id), status, text));
-    let cancel_results = check(cancel_results, |request| call(&mut raw, &session, request));
+    let get_cases = ids.map(|(name, id, status, text)| case(name, get(id), status, text));
+    let get_results = check(get_cases, |request| call(&mut raw, &session, request));
+    let cancel_cases = ids.map(|(name, id, status, text)| case(name, cancel(id), status, text));
+    let cancel_results = check(cancel_cases, |request| call(&mut raw, &session, request));
     assert_eq!(
         get_results, cancel_results,
         "get and cancel must return the same error for an invalid ID"
@@ -826,7 +829,7 @@ fn task_and_dead_letter_errors_name_the_invalid_field() {
     let fixture = Fixture::new(&[]);
     let mut raw = fixture.connect_raw();
     let session = fixture.admin_session(&mut raw);
-    let id = &fixture.early_task.0;
+    let id = &fixture.early_task_id;
     let update =
         |request| Payload::UpdateTaskRequest(UpdateTaskRequest { task_id: id.clone(), ..request });
     let reschedule =

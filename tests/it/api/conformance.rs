@@ -208,6 +208,7 @@ async fn key_conflict_follows_the_policy(api: &Api) {
     assert_fields(&api.ok(Get(by_key)).await, json!({"id": second["id"]}));
 }
 
+/// A follower is a new item that waits for the started one with the same key to finish.
 async fn replacing_a_started_item_adds_a_follower(api: &Api) {
     let content = api.kind.content_field();
     let request = |n: u32| json!({"key": "k", "on_conflict": "replace", content: {"n": n}});
@@ -419,7 +420,7 @@ async fn bulk_retry_skips_child_jobs(api: &Api) {
     assert_fields(&recorded["results"][0]["steps"][0], json!({"state": "pending"}));
     api.ok(Suspend(id(&parent), &token)).await;
 
-    // The child fails, which wakes the parent.
+    // The child fails, which wakes the parent. Then the parent fails too.
     api.start().await.finish(api, false).await;
     api.start().await.finish(api, false).await;
     let page = api.ok(Steps(id(&parent))).await;
@@ -601,6 +602,7 @@ impl Api {
         created
     }
 
+    /// Sends a create request that may repeat or replace an earlier item.
     async fn create_again(&self, fields: Value) -> Value {
         self.ok(Create(self.new_item(fields))).await
     }

@@ -95,6 +95,7 @@ fn run_examples_on(node: &NodeProcess, name: &str, markdown: &str) {
     let printed: Vec<&str> = output.stdout.split(END_MARKER).collect();
     let mut failures = Vec::new();
     for (number, (Block { commands, expected }, text)) in blocks.iter().zip(&printed).enumerate() {
+        // No end marker follows the last text, so the script exited in this block.
         if number + 1 == printed.len() {
             failures.push(format!(
                 "{commands}\n--- exited with {:?}:\n{text}\n{}",

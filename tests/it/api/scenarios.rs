@@ -167,6 +167,7 @@ async fn control_cluster(cluster: &mut Cluster, client: &Client, action: &str) {
 #[derive(Default)]
 struct Inbox {
     rejections_left: AtomicU32,
+    /// The latest fencing token for each task ID and occurrence.
     fences: Mutex<HashMap<(String, u64), Fence>>,
     /// Violations of the invariants that every delivery must meet.
     violations: Mutex<Vec<String>>,
@@ -346,6 +347,7 @@ fn check_long_log(expected: &Value, actual: &Value) -> Result<(), String> {
 }
 
 /// Compares `actual` with `expected`, ignoring object fields that `expected` does not mention.
+/// `{"contains": TEXT}` matches a string that contains the text.
 fn check(expected: &Value, actual: &Value, path: &str) -> Result<(), String> {
     match (expected, actual) {
         (Value::Object(_), Value::String(text))

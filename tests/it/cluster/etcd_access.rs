@@ -15,9 +15,10 @@ const PASSWORD: &str = "a password for etcd";
 /// Creates the users and enables authentication, so that etcd rejects anonymous requests.
 fn enable_auth(etcd: &Etcd, certs: &Certs) {
     let read = |index: usize| std::fs::read(&certs.flags("etcd")[index]).unwrap();
+    let (cert, key, ca) = (read(1), read(3), read(5));
     let tls = TlsOptions::new()
-        .ca_certificate(Certificate::from_pem(read(5)))
-        .identity(Identity::from_pem(read(1), read(3)));
+        .ca_certificate(Certificate::from_pem(ca))
+        .identity(Identity::from_pem(cert, key));
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(async {
         let mut client =

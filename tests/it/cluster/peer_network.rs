@@ -1,8 +1,11 @@
 //! Tests Raft replicas on several in-process nodes that communicate over real connections.
 //!
 //! Each node has its own directory, store, Raft groups and port. A replica's ID equals its node's
-//! ID. The tests await events instead of sleeping. To show that an event does not happen, a test
-//! waits for it and expects a timeout.
+//! ID, and node 1 is `nodes[0]`. Group `n + 1` replicates shard `n`. The last
+//! tests check the client side of the peer protocol against a fake peer, [`SilentPeer`].
+//!
+//! The tests await events instead of sleeping. To show that an event does not happen, a test waits
+//! for it and expects a timeout.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -71,7 +74,7 @@ const GROUP: GroupId = GroupId(1);
 /// Longer than any election timeout of a node with the default lease.
 const ELECTION_WAIT: Duration = Duration::from_millis(3_500);
 /// A failover timeout that outlasts the pauses of a busy machine.
-const LONG: Duration = Duration::from_secs(10);
+const LONG_FAILOVER: Duration = Duration::from_secs(10);
 
 fn credentials(node_id: u64) -> PeerCredentials {
     PeerCredentials::secret(
@@ -233,6 +236,7 @@ impl Node {
     }
 }
 
+/// Tells every node the current address of every node.
 fn connect(nodes: &[Node]) {
     for from in nodes {
         for to in nodes {
@@ -245,10 +249,10 @@ fn connect(nodes: &[Node]) {
 
 /// Starts nodes 1 to `count` as voters of every group, with node 1 as the leader.
 async fn cluster(count: u64, shards: u16) -> Vec<Node> {
-    cluster_with(count, shards, |_| FailoverTimeout::new(LONG)).await
+    cluster_with(count, shards, |_| FailoverTimeout::new(LONG_FAILOVER)).await
 }
 
-/// Three nodes with a shorter lease than [`LONG`], for tests of elections and of silent peers.
+/// Three nodes with a short failover timeout, for tests of elections and of silent peers.
 async fn failover_cluster() -> Vec<Node> {
     cluster_with(3, 1, |_| FailoverTimeout::new(FAILOVER_TIMEOUT)).await
 }
@@ -281,8 +285,8 @@ async fn cluster_with(count: u64, shards: u16, failover: fn(u64) -> FailoverTime
     nodes
 }
 
-/// Returns a command that registers a task with a unique ID and an incompressible payload.
-fn register(number: u64, payload_bytes: usize) -> Command {
+/// Returns a command that creates a task with a unique ID and an incompressible payload.
+fn create_task_command(number: u64, payload_bytes: usize) -> Command {
     static NEXT_SEQUENCE: AtomicU64 = AtomicU64::new(0);
     let sequence = NEXT_SEQUENCE.fetch_add(1, Relaxed);
     let callback = Callback::new(Protocol::Tcp, "127.0.0.1:1").unwrap();
@@ -312,8 +316,10 @@ fn register(number: u64, payload_bytes: usize) -> Command {
     )
 }
 
+/// Creates `count` tasks concurrently. Each adds at least two rows.
 async fn write_many(raft: &Raft, count: u64, payload_bytes: usize) {
-    join_all((0..count).map(|number| write(raft, register(number, payload_bytes)))).await;
+    join_all((0..count).map(|number| write(raft, create_task_command(number, payload_bytes))))
+        .await;
 }
 
 /// Retries, as a client does, while a late heartbeat leaves the leader without a lease.
@@ -498,6 +504,7 @@ async fn another_node_leads_when_the_leader_stops() {
         // database can be reopened only after the last Tokio task of its Raft groups has ended.
         until("the database is closed", || Store::open(&database).is_ok());
         let leader_vote = leader.vote(GROUP);
+        // The stored replica ID takes precedence over this one.
         let init = ReplicaInit::Join { replica: 99 };
         nodes.push(Node::start_in(dir, 1, 1, init, FailoverTimeout::default()).await);
         connect(&nodes);
@@ -517,6 +524,7 @@ async fn another_node_leads_when_the_leader_stops() {
     .await;
 }
 
+/// Node 3 returns with an empty disk. The closed gate keeps it from voting and campaigning.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn replica_that_lost_acknowledged_entries_closes_its_gate() {
     with_timeout(async {
@@ -551,7 +559,8 @@ async fn replica_that_lost_acknowledged_entries_closes_its_gate() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn isolated_replica_does_not_disrupt_leader() {
     with_timeout(async {
-        let failover = |id: u64| FailoverTimeout::new(if id == 3 { LEASE_MIN } else { LONG });
+        let failover =
+            |id: u64| FailoverTimeout::new(if id == 3 { LEASE_MIN } else { LONG_FAILOVER });
         let mut nodes = cluster_with(3, 1, failover).await;
         write_many(&nodes[0].raft(GROUP), 5, 100).await;
         assert_converged(&nodes.iter().collect::<Vec<_>>(), GROUP).await;
@@ -611,6 +620,7 @@ async fn requests_go_through_a_proxy_until_all_links_are_cut() {
 
         cut_link(&nodes[0]);
         until("node 1 is silent", || network.is_unreachable(1) && !network.is_unreachable(2));
+        // Node 1's error about an unknown group shows that the request reached it through node 2.
         let mut client = PeerClient::new(network.forward_to(1).unwrap());
         let to = Some(address(GroupId(9), 1));
         let status = client.vote(peer::VoteRequest { to, ..Default::default() }).await.unwrap_err();
@@ -626,7 +636,8 @@ async fn requests_go_through_a_proxy_until_all_links_are_cut() {
     .await;
 }
 
-/// openraft's own election timer would ignore the leadership gate, and lease grants too.
+/// A node with a skewed clock must not campaign. openraft's own election timer would start an
+/// election regardless of that, and of the leases that the node has granted.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "ci: slow"]
 async fn replicas_that_must_not_lead_do_not_campaign() {
@@ -646,11 +657,12 @@ async fn replicas_that_must_not_lead_do_not_campaign() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leader_relies_only_on_what_its_followers_promise() {
     with_timeout(async {
-        let failover = |id: u64| FailoverTimeout::new(if id == 3 { LEASE_MIN } else { LONG });
+        let failover =
+            |id: u64| FailoverTimeout::new(if id == 3 { LEASE_MIN } else { LONG_FAILOVER });
         let mut nodes = cluster_with(3, 1, failover).await;
         let leader = nodes[0].groups.get(GROUP).unwrap();
         let term = leader.term();
-        until("node 2 grants a long lease", || leader.leads(LONG / 2).is_some());
+        until("node 2 grants a long lease", || leader.leads(LONG_FAILOVER / 2).is_some());
 
         // Without node 2, the leader depends on node 3, whose timeout is shorter than the leader's
         // heartbeat interval. Removing node 2 also keeps its long grant from being counted.
@@ -758,6 +770,7 @@ async fn busy_group_keeps_leader_until_leader_hangs() {
     .await;
 }
 
+/// Returns the Raft client with which `from` calls the replica on node `to`.
 async fn client(from: &Node, to: u64) -> ReplicaClient {
     from.network.for_group(GROUP).new_client(to, &Member { node_id: to }).await
 }
@@ -838,7 +851,7 @@ async fn lagging_replica_is_elected_when_transfer_target_is_dead() {
         old_leader.transfer(old_leader.term(), target.id).await.unwrap();
         old_leader
             .raft
-            .client_write(register(0, 100))
+            .client_write(create_task_command(0, 100))
             .await
             .expect_err("writes should fail after a leader transfer starts");
 
@@ -878,9 +891,9 @@ async fn lagging_replica_gets_snapshot_during_writes() {
                 written
             }
         });
-        let (dir, init) =
-            (Arc::new(tempfile::tempdir().unwrap()), ReplicaInit::Join { replica: 3 });
-        nodes.push(Node::start_in(dir, 3, 1, init, FailoverTimeout::new(LONG)).await);
+        let dir = Arc::new(tempfile::tempdir().unwrap());
+        let init = ReplicaInit::Join { replica: 3 };
+        nodes.push(Node::start_in(dir, 3, 1, init, FailoverTimeout::new(LONG_FAILOVER)).await);
         connect(&nodes);
         raft.add_learner(3, Member { node_id: 3 }, true).await.unwrap();
         raft.change_membership(BTreeSet::from([1, 2, 3]), false).await.unwrap();
@@ -1405,9 +1418,10 @@ async fn concurrent_heartbeats_share_one_message() {
             let [response] = <[_; 1]>::try_from(responses.collect::<Vec<_>>().await).unwrap();
             response
         };
-        let responses = join_all((1..=20).map(|group| send_heartbeat(group, LONG))).await;
-        for (group, response) in responses.into_iter().enumerate() {
-            let number = group as u64 + 1;
+        let responses = join_all((1..=20).map(|group| send_heartbeat(group, LONG_FAILOVER))).await;
+        // The peer rejects group 3, and responds to each other group with its number as the index.
+        for (position, response) in responses.into_iter().enumerate() {
+            let number = position as u64 + 1;
             match response {
                 Ok(Ok(last)) => {
                     assert_eq!(last, Some(log_id(1, number)), "log ID in response {number}")
@@ -1459,7 +1473,7 @@ async fn silent_replica_times_out_but_idle_stream_stays_open() {
         sender.send(heartbeat()).unwrap();
         let response = responses.next().await.unwrap();
         assert!(response.is_ok(), "expected the peer's last response: {response:?}");
-        // With no request in flight, the stream must not time out.
+        // With no request in flight, the stream must outlast the response timeout of 3 s.
         let idle = tokio::time::timeout(Duration::from_millis(3_300), responses.next()).await;
         assert!(idle.is_err(), "an idle stream ended: {idle:?}");
         sender.send(heartbeat()).unwrap();
@@ -1539,7 +1553,7 @@ async fn lease_starts_when_the_acknowledged_request_was_sent() {
 
         // The entry is sent at once, but cannot be committed yet.
         let release = nodes[0].block_syncs().await;
-        raft.write(register(0, 100)).await.unwrap();
+        raft.write(create_task_command(0, 100)).await.unwrap();
         let (last, responder) = loop {
             let (request, responder) = requests.recv().await.unwrap();
             let last_entry = request.entries.last().map(|entry| decode_entry(entry).unwrap());
@@ -1549,7 +1563,7 @@ async fn lease_starts_when_the_acknowledged_request_was_sent() {
             }
             responder.send(accepted(last)).unwrap();
         };
-        let between = Instant::now();
+        let between_requests = Instant::now();
         drop(release);
         // The commit index follows in a request without entries.
         while requests.recv().await.unwrap().0.leader_commit.is_none_or(|id| id.index < index) {}
@@ -1562,7 +1576,7 @@ async fn lease_starts_when_the_acknowledged_request_was_sent() {
         let wait = raft.wait(Some(TIMEOUT));
         let metrics = wait.metrics(is_acknowledged, "the entry is acknowledged").await.unwrap();
         let acked_at = metrics.heartbeat.unwrap()[&2].unwrap();
-        let age_min = between.elapsed();
+        let age_min = between_requests.elapsed();
         assert!(acked_at.elapsed() >= age_min, "the response was credited to the later request");
         server.abort();
     })

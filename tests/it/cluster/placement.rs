@@ -142,6 +142,7 @@ impl TestCluster {
     }
 }
 
+/// Formats each replica as `REPLICA@NODE`, followed by `?` if it is not a voter.
 fn describe_groups(groups: &RaftGroups) -> Vec<String> {
     let replicas = |group: &proto::RaftGroup| -> Vec<String> {
         group
@@ -248,7 +249,7 @@ impl Workload {
         let acknowledged = self.acknowledged.lock().clone();
         let mut missing = acknowledged.clone();
         let mut early = 0;
-        let mut late_ms = 0;
+        let mut late_ms_max = 0;
         let mut delivered = 0;
         while let Some(delivery) =
             self.receiver.next_within(if missing.is_empty() { Duration::ZERO } else { TIMEOUT })
@@ -258,12 +259,12 @@ impl Workload {
             let Some(due_ms) = acknowledged.get(&delivery.payload) else { continue };
             missing.remove(&delivery.payload);
             early += usize::from(delivery.at_ms < *due_ms);
-            late_ms = late_ms.max(delivery.at_ms.saturating_sub(*due_ms));
+            late_ms_max = late_ms_max.max(delivery.at_ms.saturating_sub(*due_ms));
         }
         let lost = missing.len();
         eprintln!(
             "{} acknowledged, {delivered} delivered, {lost} lost, {early} early, at most \
-             {late_ms} ms late",
+             {late_ms_max} ms late",
             acknowledged.len()
         );
         assert!(
@@ -312,8 +313,8 @@ async fn register_until_stopped(
             Ok(Created { due_ms, .. }) => {
                 acknowledged.lock().insert(payload, due_ms);
             }
-            // The request was rejected or its outcome is unknown. Either way, the next task gets a
-            // new payload, so it cannot be mistaken for this one.
+            // The task is not retried. An error without a status did not come from the node, so
+            // connect again.
             Err(error) if error.status().is_none() => drop(clients.remove(&node)),
             Err(_) => {}
         }
@@ -389,6 +390,7 @@ fn three_nodes_bootstrap_and_replace_lost_node() {
             .find(|replica| replica.node_id == 3 && !replica.coming)
             .copied();
         match system_replica {
+            // The bootstrap used the replica IDs 1 to 3.
             Some(replica) if replica.replica > 3 => Ok(()),
             found => Err(format!("{found:?}")),
         }
@@ -523,6 +525,7 @@ fn node_with_old_snapshot_or_empty_disk_rejoins_under_same_id() {
     let text = "node ID 3 belongs to another data directory";
     assert!(rejected.code == Some(1) && rejected.stderr.contains(text), "{}", rejected.stderr);
 
+    // The node and etcd lose their data at the same time.
     std::fs::remove_dir_all(cluster.node(3).data_dir()).unwrap();
     etcd.wipe_and_restart();
     cluster.node(3).restart();
@@ -575,6 +578,7 @@ fn directory_with_current_replicas_takes_its_node_id_back() {
 fn outdated_release_exits_without_receiving_replicas() {
     let etcd = Etcd::start();
     let flags = |id| etcd_flags(&etcd, id, &["--bootstrap-expect", "1"]);
+    // Node 1 acts as a later release, which knows one more storage format than node 2.
     let cluster = TestCluster::start(&[[flags(1), owned_flags(&["--test-format", "19"])].concat()]);
     wait_for("the cluster writes the newest format", || {
         let nodes = cluster.node_list(1).ok_or("no response")?;
@@ -790,6 +794,7 @@ fn a_fixed_list_of_peers_needs_no_etcd() {
     workload.wait_for_acks(30);
     cluster.node(3).kill();
     workload.wait_for_acks(30);
+    // Without etcd, a node cannot rejoin with an empty directory.
     let empty = tempfile::tempdir().unwrap();
     let wiped_flags = ["--node-id", "3", "--peers", &list, "--shards", SHARDS];
     let rejected = serve_until_exit(&empty.path().join("a"), &wiped_flags);
@@ -852,18 +857,18 @@ fn single_node_grows_into_cluster_that_survives_etcd_data_loss() {
     workload.set_nodes(cluster.addresses());
     workload.wait_for_acks(30);
 
-    let epochs = |cluster: &TestCluster| {
+    let epoch_max = |cluster: &TestCluster| {
         cluster.groups(1).map(|groups| groups.groups.iter().map(|group| group.epoch).max())
     };
     // Deleting the keys, unlike wiping etcd, leaves the nodes' leases alive.
     for is_wiped in [false, true] {
-        let before = wait_for("the epochs", || epochs(&cluster).flatten().ok_or("no response"));
+        let before = wait_for("the epochs", || epoch_max(&cluster).flatten().ok_or("no response"));
         if is_wiped {
             etcd.wipe_and_restart();
         } else {
             etcd.delete_keys();
         }
-        wait_for("the placement rows are rebuilt", || match epochs(&cluster) {
+        wait_for("the placement rows are rebuilt", || match epoch_max(&cluster) {
             Some(Some(epoch)) if epoch > before => Ok(()),
             found => Err(format!("{found:?} after {before}")),
         });

@@ -154,9 +154,10 @@ fn redirect_points_to_shard_leader() {
         let shard = owner_of(IdempotencyHash::new(admin, &key).unwrap().slot());
         let leader = leaders[&shard];
         let keyed = proto::Task { idempotency_key: key, ..task("keyed") };
-        for step in 1..=2 {
+        // The two nodes that do not lead the shard redirect.
+        for offset in 1..=2 {
             let response = registration_response(
-                sessions[(leader + step) % 3].call(Payload::RegistrationRequest(keyed.clone())),
+                sessions[(leader + offset) % 3].call(Payload::RegistrationRequest(keyed.clone())),
             );
             let detail = response
                 .detail
@@ -210,6 +211,7 @@ fn redirect_points_to_shard_leader() {
     check_http_shard_map(&cluster, &leaders);
 }
 
+/// Sends the same batch to each node. Only the tasks with an idempotency key are deduplicated.
 fn check_registration_batch_routing(cluster: &ThreeNodes) {
     let tasks = (0..200).map(|n| {
         let idempotency_key = if n % 2 == 0 { format!("batch {n}") } else { String::new() };
@@ -303,6 +305,7 @@ fn check_cancellation_batch_routing(cluster: &ThreeNodes) {
         let duplicates = again.iter().filter(|response| response.duplicate).count();
         assert_eq!(duplicates, ids.len(), "cancelling again should change nothing: {again:?}");
     }
+    // Offer the other 60 to each node in turn, as a client that follows redirects.
     let mut remaining = ids[60..].to_vec();
     for node in 0..3 {
         let responses = cancellations(cancel_via(node, true, &remaining));
@@ -401,12 +404,12 @@ fn task_due_in(payload: String, delay_ms: u64) -> proto::Task {
 async fn rust_client_hides_leader_failure() {
     const TASKS: usize = 6_000;
     const BATCHES: usize = 20;
-    const BATCH: usize = 100;
+    const BATCH_SIZE: usize = 100;
     let mut cluster = tokio::task::spawn_blocking(ThreeNodes::start).await.unwrap();
     let (receiver, mut deliveries) = Receiver::channel("127.0.0.1:0", 100_000).await.unwrap();
     let options = options(&cluster, &[0], &receiver);
     let client = Arc::new(Client::connect(options).await.unwrap());
-    let due = |n: usize| 8_000 + (n as u64 * 7) % 4_000;
+    let delay_ms = |n: usize| 8_000 + (n as u64 * 7) % 4_000;
 
     let mut pending = Vec::new();
     for n in 0..TASKS {
@@ -415,11 +418,11 @@ async fn rust_client_hides_leader_failure() {
             // client has discovered the others.
             cluster.nodes[0].kill();
         }
-        pending.push(client.send(task_due_in(n.to_string(), due(n))).await.unwrap());
+        pending.push(client.send(task_due_in(n.to_string(), delay_ms(n))).await.unwrap());
     }
     let mut batches = Vec::new();
     for batch in 0..BATCHES {
-        let tasks = (0..BATCH).map(|n| task_due_in(format!("{batch}.{n}"), due(n)));
+        let tasks = (0..BATCH_SIZE).map(|n| task_due_in(format!("{batch}.{n}"), delay_ms(n)));
         batches.push(client.send_tasks(tasks.collect()).await.unwrap());
     }
     let mut expected: HashMap<ItemId, String> = HashMap::new();
@@ -446,7 +449,7 @@ async fn rust_client_hides_leader_failure() {
         }
     }
     println!("all {} stored {:?} after the last was sent", expected.len(), started.elapsed());
-    assert_eq!(expected.len(), TASKS + BATCHES * BATCH, "number of distinct task IDs");
+    assert_eq!(expected.len(), TASKS + BATCHES * BATCH_SIZE, "number of distinct task IDs");
 
     let mut delivered: HashMap<String, BTreeSet<(ItemId, u64)>> = HashMap::new();
     let mut undelivered: HashMap<ItemId, String> = expected.clone();

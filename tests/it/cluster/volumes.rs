@@ -1,5 +1,8 @@
 //! Rolls back and mixes the volumes of a cluster. Once all nodes have been started, a shard must
 //! have every acknowledged write or refuse to serve, and the runbooks must bring all of them back.
+//!
+//! If a quorum is rolled back, it can acknowledge new writes in place of those that it lost. The
+//! shard's history has then forked, and the node that was left intact must expose that.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -31,7 +34,8 @@ use crate::common::{TIMEOUT, eventually, eventually_within};
 
 const SHARDS: u16 = 2;
 
-/// Either kind is enough to expose a fork.
+/// What a node stores that can expose a fork: how far its logs are committed, and write marks,
+/// which record how far it has seen its peers' writes advance. Either kind is enough.
 #[derive(Debug, Clone, Copy)]
 enum Evidence {
     Commits,
@@ -92,6 +96,7 @@ impl Fixture {
             let entry = last(Key::log_entry(group, 0).into(), Key::log_end(group))?;
             (codec::decode::<EntryRow>(&entry).ok()?.index == committed.index).then_some(())
         };
+        // The distinct values seen. The first few may have been collected before this call.
         let mut marks = BTreeSet::new();
         eventually("the node stores its evidence", || {
             marks.extend(get(Key::log_marks().into()));
@@ -179,6 +184,7 @@ fn clone_does_not_take_over_while_the_original_is_away() {
     fixture.assert_heals();
 }
 
+/// A part of a data directory. `Store` is the Raft log and the state together.
 #[derive(Debug, Clone, Copy)]
 enum Part {
     Directory,
@@ -222,6 +228,8 @@ impl Part {
 fn mix_volumes(foreign: Option<&PathBuf>, rng: &mut StdRng) {
     let retention = *["--raft-log-retention=0s", "--raft-log-retention=10m"].choose(rng).unwrap();
     let mut fixture = Fixture::start(&[retention]);
+    // Indexes are one less than node IDs. `snapshots` holds those of nodes 2 and 3. If node 2 is
+    // lagging, it misses the later writes.
     let is_lagging = rng.random_bool(0.5);
     let mut snapshots = vec![fixture.take_snapshot(1)];
     if is_lagging {
@@ -250,6 +258,7 @@ fn mix_volumes(foreign: Option<&PathBuf>, rng: &mut StdRng) {
         fixture.forget(0, forgotten);
     }
     for node in [1, 2] {
+        // Sometimes node 2 keeps its volume too.
         if node == 1 && (is_lagging || foreign.is_some()) && rng.random_bool(0.4) {
             continue;
         }
@@ -260,7 +269,8 @@ fn mix_volumes(foreign: Option<&PathBuf>, rng: &mut StdRng) {
             0..3 => (Part::Directory, own),
             3..6 => (*parts.choose(rng).unwrap(), own),
             _ => {
-                let sources = [Some(&snapshots[2 - node]), foreign, None];
+                let other_node = Some(&snapshots[2 - node]);
+                let sources = [other_node, foreign, None];
                 (*parts[1..].choose(rng).unwrap(), *sources.choose(rng).unwrap())
             }
         };
@@ -273,6 +283,7 @@ fn mix_volumes(foreign: Option<&PathBuf>, rng: &mut StdRng) {
     order.shuffle(rng);
     let delay = Duration::from_secs(foreign.map_or(25, |_| *[0, 5, 25].choose(rng).unwrap()));
     if delay.as_secs() > 5 {
+        // The intact node starts last.
         order.sort_by_key(|node| *node == 0);
     }
     eprintln!(

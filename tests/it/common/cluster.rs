@@ -164,6 +164,7 @@ impl Cluster {
         running.map(|node| node.metric(metric) as u64).sum()
     }
 
+    /// Freezes the node at this index with SIGSTOP.
     pub fn stop_process(&self, node: usize) {
         self.nodes[node].signal(Signal::STOP);
     }

@@ -1,4 +1,6 @@
 //! The Faktory protocol, over raw sockets. `tests/faktory/run` tests the public Faktory clients.
+//!
+//! In this protocol, `jid` is a job ID, `wid` is a worker ID, and the reply `$-1` means "no job".
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{Shutdown, TcpStream};
@@ -66,6 +68,7 @@ impl<S: Read + Write> Connection<S> {
             .unwrap_or_else(|_| panic!("FETCH got {reply:?}, which is not a job"))
     }
 
+    /// Reads the greeting, and logs in with `secret` hashed `i` times with the greeting's salt `s`.
     fn hello(&mut self, wid: &str, secret: &str) -> String {
         let hi: Value =
             serde_json::from_str(self.read().strip_prefix("+HI ").expect("a greeting")).unwrap();

@@ -253,6 +253,7 @@ fn lists_are_filtered_and_paged_without_gaps() {
     let rest =
         client.list_all_from(&ListTasksRequest { limit: 8, ..Default::default() }, next_token);
     seen.extend(ids(rest));
+    // Tasks 25 and 29 were cancelled before their page was read.
     for (index, id) in own_ids.iter().enumerate() {
         assert!(
             seen.contains(id) || index == 25 || index == 29,
@@ -442,6 +443,7 @@ fn failed_login_does_not_reveal_client_ids() {
 fn responses_arrive_in_request_order() {
     const TASKS: u64 = 2_000;
     const MINUTE_MS: u64 = 60_000;
+    let is_followed_by_cancel = |number: u64| number % 500 == 7;
     let receiver = Receiver::accepting();
     let (node, mut client) = start_with_client(&[], &receiver, None);
     let mut bytes = Vec::new();
@@ -450,7 +452,7 @@ fn responses_arrive_in_request_order() {
         let task =
             Task { payload: number.to_string().into_bytes(), delay_ms, repeat_interval_ms: 0 };
         bytes.extend(client.frame(Payload::RegistrationRequest(task)));
-        if number % 500 == 7 {
+        if is_followed_by_cancel(number) {
             // A response that is ready immediately must still wait for the earlier ones.
             let request = CancellationRequest { task_id: "nonsense".into() };
             bytes.extend(client.frame(Payload::CancellationRequest(request)));
@@ -465,16 +467,16 @@ fn responses_arrive_in_request_order() {
         };
         // If a disk sync is slow, the node may reject part of this burst as overload. Rejections
         // must keep their position in the order too.
-        if !(response.status == ERROR
-            && response.error_message.contains("nothing was stored, retry later"))
-        {
+        let is_overloaded = response.status == ERROR
+            && response.error_message.contains("nothing was stored, retry later");
+        if !is_overloaded {
             assert_eq!(response.status, OK, "{response:?}");
             // Due times are one minute apart, so the due time identifies the request.
             let request_number = (response.scheduled_time_ms - start_ms - HOUR_MS) / MINUTE_MS;
             assert_eq!(request_number, number, "request matching response {number}: {response:?}");
             stored.push((number, response.task_id));
         }
-        if number % 500 == 7 {
+        if is_followed_by_cancel(number) {
             let Payload::CancellationResponse(response) = client.read_response() else {
                 panic!("out of order at {number}")
             };

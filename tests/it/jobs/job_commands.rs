@@ -1,4 +1,5 @@
-//! Runs `boomtool job`, `queue`, `worker` and `apply` against a node. The tests act as the workers.
+//! Runs `boomtool job`, `queue`, `worker`, `apply`, `search` and `destination` against a node. The
+//! tests act as the workers.
 
 use std::process::Command;
 
@@ -328,6 +329,7 @@ schedules:
     assert_eq!(actions(&changed, ""), ["unchanged"; 5]);
 
     fixture.submit("--queue used --handler h");
+    // Pruning deletes both schedules and the queue "mail", but keeps the queue that has a job.
     let empty = "{queues: {}, schedules: {}}";
     let pruned = ["delete", "delete", "delete", "keep"];
     assert_eq!(actions(empty, "--prune --dry-run"), pruned);

@@ -329,6 +329,7 @@ fn qualify_interrupted_snapshot_is_resent() {
         ["--tasks", "3000", "--payload", "32000", "--connections", "2", "--inflight", "4"];
     cluster.preload(&large_load);
     // First kill the node that receives a snapshot. Then add a third node and kill the sender.
+    // Both numbers are indexes, which are one less than the node IDs.
     for (receiver, victim) in [(1, 1), (2, 0)] {
         cluster.add(receiver + 1, &etcd.url(), &[]);
         let staging = cluster.nodes[usize::try_from(receiver).unwrap()].data_dir().join("staging");

@@ -89,8 +89,9 @@ async fn qualify_hung_receiver_does_not_delay_others() {
     let hung_tasks = register_many(&client, &hung, (0..30_000).map(|_| 0)).await;
     let contended = register_many(&client, &healthy, spread()).await;
     let contended = lateness_ms(contended, &mut deliveries).await;
-    let counts =
-        (node.metric("boomerang_attempts_in_flight"), node.metric("boomerang_attempts_waiting"));
+    let in_flight = node.metric("boomerang_attempts_in_flight");
+    let waiting = node.metric("boomerang_attempts_waiting");
+    let counts = (in_flight, waiting);
     let summary = format!(
         "baseline lateness p50 {:.2} p99 {:.2} max {:.2} ms; with a hung receiver p50 {:.2} p99 \
          {:.2} max {:.2} ms; in flight and waiting {counts:?}",
@@ -103,7 +104,7 @@ async fn qualify_hung_receiver_does_not_delay_others() {
     );
     println!("{summary}");
     assert!(
-        counts.1 > 10_000.0,
+        waiting > 10_000.0,
         "the hung receiver's tasks must wait; in flight and waiting: {counts:?}"
     );
     // None of the hung receiver's tasks is lost: each is pending or a dead letter.

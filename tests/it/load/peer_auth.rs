@@ -33,6 +33,11 @@ use crate::common::{TIMEOUT, eventually, http_get, until};
 /// in-flight callbacks.
 const STOP_TIME_MAX: Duration = Duration::from_secs(8);
 
+/// Positions of the paths in `Certs::flags`.
+const CERT: usize = 1;
+const KEY: usize = 3;
+const CA: usize = 5;
+
 /// Runs a future on a new single-threaded runtime.
 fn block_on<T>(future: impl Future<Output = T>) -> T {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
@@ -133,7 +138,6 @@ fn single_node_does_not_open_peer_port() {
 fn peer_port_requires_certificate_from_cluster_ca() {
     let cluster = Cluster::with_peers(3, &[]);
     let peer = cluster.nodes[0].started.peer.unwrap();
-    // In `Certs::flags`, the paths at 1, 3 and 5 are the certificate, the key and the CA.
     let read =
         |certs: &Certs, index: usize| std::fs::read_to_string(&certs.flags("node")[index]).unwrap();
     let cluster_certs = certs();
@@ -141,9 +145,9 @@ fn peer_port_requires_certificate_from_cluster_ca() {
     let foreign_certs =
         Certs::generate(boomerang(), dir.path(), [("node".to_owned(), "127.0.0.1")]).unwrap();
     let without_identity =
-        ClientTlsConfig::new().ca_certificate(Certificate::from_pem(read(&cluster_certs, 5)));
+        ClientTlsConfig::new().ca_certificate(Certificate::from_pem(read(&cluster_certs, CA)));
     let with_identity = |certs| {
-        without_identity.clone().identity(Identity::from_pem(read(certs, 1), read(certs, 3)))
+        without_identity.clone().identity(Identity::from_pem(read(certs, CERT), read(certs, KEY)))
     };
     assert_eq!(
         peer_status(peer, Some(with_identity(&cluster_certs))).unwrap(),
@@ -197,7 +201,7 @@ fn revoked_peer_certificate_loses_its_connection() {
     peer_status(peer, Some(tls)).unwrap_err();
 }
 
-/// Disables peer authentication, to prove that the test above would detect the attack.
+/// Disables peer authentication, to prove that [`forgery_succeeds`] would detect the attack.
 #[test]
 #[ignore = "ci: load test"]
 fn forgery_succeeds_without_peer_authentication() {
@@ -223,31 +227,52 @@ fn missing_or_invalid_peer_credentials_fail_startup() {
     let peers = ["--peers", "1=127.0.0.1:1"];
     for (flags, code, expected_error) in [
         (&["--cluster-secret", ""][..], 2, "are needed in a cluster"),
-        (&["--peer-cert", &cert_flags[1]], 2, "must be set together"),
+        (&["--peer-cert", &cert_flags[CERT]], 2, "must be set together"),
         (
             &[
                 "--peer-cert",
-                &cert_flags[5],
+                &cert_flags[CA],
                 "--peer-key",
-                &cert_flags[3],
+                &cert_flags[KEY],
                 "--peer-ca",
-                &cert_flags[5],
+                &cert_flags[CA],
             ],
             1,
             "--peer-cert",
         ),
         (
-            &["--peer-cert", &cert_flags[1], "--peer-key", &nonsense, "--peer-ca", &cert_flags[5]],
+            &[
+                "--peer-cert",
+                &cert_flags[CERT],
+                "--peer-key",
+                &nonsense,
+                "--peer-ca",
+                &cert_flags[CA],
+            ],
             1,
             "--peer-key",
         ),
         (
-            &["--peer-cert", &cert_flags[1], "--peer-key", &cert_flags[3], "--peer-ca", &nonsense],
+            &[
+                "--peer-cert",
+                &cert_flags[CERT],
+                "--peer-key",
+                &cert_flags[KEY],
+                "--peer-ca",
+                &nonsense,
+            ],
             1,
             "--peer-ca",
         ),
         (
-            &["--peer-cert", &cert_flags[1], "--peer-key", &cert_flags[3], "--peer-ca", "none"],
+            &[
+                "--peer-cert",
+                &cert_flags[CERT],
+                "--peer-key",
+                &cert_flags[KEY],
+                "--peer-ca",
+                "none",
+            ],
             1,
             "cannot read none",
         ),
@@ -307,14 +332,13 @@ fn certificates_rotate_without_restart() {
         let nodes = [("node".to_owned(), "127.0.0.1,localhost")];
         Certs::generate(boomerang(), dir.path(), nodes).unwrap().flags("node")
     });
-    // In `Certs::flags`, the paths at 1, 3 and 5 are the certificate, the key and the CA.
     let read = |flags: &[String; 6], index: usize| std::fs::read_to_string(&flags[index]).unwrap();
     let install = |cert: &[String; 6], authorities: &[&[String; 6]]| {
-        std::fs::write(&active[3], read(cert, 3)).unwrap();
-        std::fs::write(&active[1], read(cert, 1)).unwrap();
+        std::fs::write(&active[KEY], read(cert, KEY)).unwrap();
+        std::fs::write(&active[CERT], read(cert, CERT)).unwrap();
         std::fs::write(
-            &active[5],
-            authorities.iter().map(|flags| read(flags, 5)).collect::<String>(),
+            &active[CA],
+            authorities.iter().map(|flags| read(flags, CA)).collect::<String>(),
         )
         .unwrap();
     };
@@ -325,8 +349,8 @@ fn certificates_rotate_without_restart() {
     // Counts the nodes that accept the client certificate `accepted` and present a certificate from
     // the CA of `presented`.
     let count = |cluster: &Cluster, accepted: &[String; 6], presented: &[String; 6]| {
-        let tls = ClientTlsConfig::new().ca_certificate(Certificate::from_pem(read(presented, 5)));
-        let tls = tls.identity(Identity::from_pem(read(accepted, 1), read(accepted, 3)));
+        let tls = ClientTlsConfig::new().ca_certificate(Certificate::from_pem(read(presented, CA)));
+        let tls = tls.identity(Identity::from_pem(read(accepted, CERT), read(accepted, KEY)));
         let responses = cluster
             .nodes
             .iter()

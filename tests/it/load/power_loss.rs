@@ -27,6 +27,7 @@ const FLAGS: [&str; 3] = ["--shards=2", "--write-buffers-max=8", "--raft-log-ret
 const PAYLOAD_BYTES: [usize; 4] = [16, 700, 5_000, 200_000];
 const WRITERS: usize = 4;
 
+/// The directory in which `power_loss.c` records what the node has synced.
 fn shadow_of(data_dir: &Path) -> PathBuf {
     data_dir.with_extension("shadow")
 }
@@ -137,6 +138,7 @@ fn run(node_count: u16, rounds: usize, ignored: Option<&str>) -> Result<usize, S
     let ledger = Ledger::new();
     let mut torn_segments = 0;
     for round in 1..=rounds {
+        // The last round checks every task again. The others check only their own.
         let checked = if round == rounds { 0 } else { ledger.count() };
         kill_under_load(&nodes, &ledger, rng.random_range(1..120));
         loop {
@@ -145,6 +147,7 @@ fn run(node_count: u16, rounds: usize, ignored: Option<&str>) -> Result<usize, S
                 torn_segments += lose_unsynced_writes(&node.data_dir(), rng);
             }
             nodes.iter_mut().for_each(NodeProcess::restart_unready);
+            // Sometimes the power fails again while the nodes recover.
             if rng.random_bool(0.7) {
                 break;
             }

@@ -1,5 +1,9 @@
-//! Tests workflow runs on three nodes whose leaders are repeatedly killed while steps are in
-//! flight.
+//! Tests workflow runs on three nodes, in two scenarios:
+//!
+//! - A run's leader is repeatedly killed while steps are in flight. The steps must keep their
+//!   order, and the receiver must be able to recognize every repeated delivery.
+//! - Slots migrate and every node crashes while steps wait for a job, a child run or a signal. The
+//!   runs must finish without starting any of that work twice.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -32,6 +36,7 @@ struct DeliveryLog {
     allowed: usize,
     /// Stage and index of each accepted step.
     accepted: BTreeSet<(usize, usize)>,
+    /// The task that first delivered each step.
     tasks: BTreeMap<(usize, usize), ItemId>,
     /// Task, attempt and term of each delivery.
     deliveries: BTreeSet<(ItemId, u32, u64)>,
@@ -42,14 +47,16 @@ struct DeliveryLog {
 impl DeliveryLog {
     fn handle_delivery(&mut self, received: &Received, width: usize) -> TimedReply {
         let step: (usize, usize) = serde_json::from_slice(&received.payload).unwrap();
+        let (stage, _) = step;
         let Received { task_id, attempt, fence, .. } = *received;
-        if self.accepted.len() < step.0 * width {
+        if self.accepted.len() < stage * width {
             self.violations
                 .push(format!("{step:?} was delivered before the previous stage finished"));
         }
-        if *self.tasks.entry(step).or_insert(task_id) != task_id
-            || !self.deliveries.insert((task_id, attempt, fence.term))
-        {
+        // A step may be delivered again only by the same task, in another attempt or term.
+        let is_same_task = *self.tasks.entry(step).or_insert(task_id) == task_id;
+        let is_valid = is_same_task && self.deliveries.insert((task_id, attempt, fence.term));
+        if !is_valid {
             self.violations.push(format!(
                 "{step:?} was delivered twice, and attempt {attempt} with fencing token {fence} \
                  does not identify it as a duplicate"
@@ -64,6 +71,7 @@ impl DeliveryLog {
     }
 }
 
+/// Each stage has `width` steps, whose payload is `[stage, index]`.
 fn definition(width: usize, receiver: &Receiver) -> String {
     let stage = |number: usize| {
         let after: Vec<String> = (0..number).map(|before| format!("stage{before}")).collect();
@@ -224,6 +232,7 @@ fn qualify_waiting_steps_survive_slot_migration_and_node_crashes() {
         };
         call_with_retry(&runtime, &client, start).run_id
     };
+    // Returns the IDs of the job and the child run that a run has started.
     let links = |run_id: &String| {
         eventually_within(TIMEOUT, "the job and the child run exist", || {
             let list = proto::ListRunStepsRequest { run_id: run_id.clone(), ..Default::default() };
@@ -277,6 +286,7 @@ fn qualify_waiting_steps_survive_slot_migration_and_node_crashes() {
         let count = jobs.len();
         if count == 2 * RUNS { Ok(()) } else { Err(count) }
     });
+    // A run outputs its job's result (1), its child run's job's result (1) and its signal (2).
     for (run_id, links_before) in runs.iter().zip(initial_links) {
         assert_eq!(wait_for_success(&runtime, &client, run_id.clone()), "[1,1,2]");
         assert_eq!(links(run_id), links_before, "no job or child run should be started again");

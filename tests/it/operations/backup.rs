@@ -155,6 +155,7 @@ fn failed_restore_leaves_nothing_to_start_from() {
     assert_fails(&restore_with_size_limit("trap '' XFSZ;"), "File too large");
     assert!(!data_dir.exists(), "a write error should change nothing");
     let killed = restore_with_size_limit("");
+    // The shell reports a signal as 128 plus its number.
     assert!(killed.code > Some(128), "{killed:?}");
     assert_fails(&serve_until_exit(&data_dir, &[]), "unfinished restore");
     assert_succeeds(&restore(&repository, &data_dir, &[]), "--shards 2");
@@ -195,6 +196,7 @@ fn empty_successor_does_not_displace_manual_backups() {
     let temp = tempfile::tempdir().unwrap();
     let repository = temp.path().join("backups");
     let create = format!("backup create --to {} --keep 1", repository.display());
+    // Two clusters use the repository in turn. `--keep 1` must keep one backup of each.
     let kept = ["lost", "empty"].map(|_| {
         let cluster = single(NodeProcess::start(&["--shards", "1"]));
         ok(&cluster, &create);

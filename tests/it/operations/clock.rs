@@ -129,7 +129,8 @@ fn single_node_pauses_if_it_starts_far_ahead_of_its_last_run() {
     };
     wait_for_record(0);
 
-    // The second start must not take the first for a run at that time.
+    // Start a year ahead, twice. The first start must not record that time as the last run, or the
+    // second would not pause.
     for _ in 0..2 {
         restart_at(&mut node, 365);
         node.wait_for_metric(PAUSED, 2.0);

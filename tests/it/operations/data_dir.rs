@@ -226,6 +226,8 @@ fn accepting_the_loss_of_old_log_records_keeps_the_flushed_state() {
     assert_eq!(node.metric("boomerang_store_corrupt"), 0.0);
 }
 
+/// Corruption is latent if it is in data that the node does not need yet, here a payload that is
+/// due in months.
 #[test]
 fn single_node_reports_latent_corruption_and_keeps_serving() {
     const MONTHS_MS: u64 = 90 * 24 * 3_600_000;
@@ -252,7 +254,7 @@ fn single_node_reports_latent_corruption_and_keeps_serving() {
     Client::login(node.started.tcp, "orders", &password_of("orders"))
         .register_once(b"new", MONTHS_MS);
 
-    // Without the scrub, `cluster verify` finds it.
+    // Remove the marker and disable the background scrub. `cluster verify` finds the damage too.
     node.kill();
     std::fs::remove_file(node.data_dir().join("db/latent-corruption")).unwrap();
     node.restart_with_edited_flags(|flags| flags.push("--scrub-rate=0".into()));
@@ -451,6 +453,7 @@ fn inspect_reports_corruption() {
     node.admin().add_client("orders", "127.0.0.1:1", None);
     assert_eq!(node.terminate(), Some(0));
     let dir = node.data_dir();
+    // Corrupt two state rows, and delete the system shard's log entries between its first and last.
     let last = {
         let store = Store::open(&dir.join("db")).unwrap();
         let meta = Key::shard_meta(GroupId(1));

@@ -178,11 +178,11 @@ fn certificate_problems_are_reported() {
         std::fs::set_permissions(&key_path, Permissions::from_mode(0o644)).unwrap();
     }
     let peer = certs().flags("node");
+    let [_, peer_cert, _, peer_key, _, peer_ca] = &peer;
     let flags = format!(
         "--tls-cert expired.pem --tls-key expired.key --peer-cert expiring.pem --peer-key \
-         expiring.key --peer-ca {} --etcd https://127.0.0.1:1 --etcd-cert future.pem --etcd-key \
-         expired.key",
-        peer[5]
+         expiring.key --peer-ca {peer_ca} --etcd https://127.0.0.1:1 --etcd-cert future.pem \
+         --etcd-key expired.key"
     );
     doctor(dir.path(), &flags)
         .has("configuration", "failed", "--peer-cert")
@@ -194,9 +194,7 @@ fn certificate_problems_are_reported() {
         .has("--etcd-cert", "failed", "not valid until")
         .has("--etcd-cert", "failed", "use the key that was created");
     let flags = format!(
-        "--tls-cert {} --tls-key {} {} --peers 1=127.0.0.2:1",
-        peer[1],
-        peer[3],
+        "--tls-cert {peer_cert} --tls-key {peer_key} {} --peers 1=127.0.0.2:1",
         peer.join(" ")
     );
     doctor(dir.path(), &flags).has("--tls-cert", "ok", "expires in").has(
@@ -231,6 +229,7 @@ fn peers_and_their_clocks_are_checked() {
         .has("node 1", "ok", "round trip")
         .has("clock offset", "ok", "node 1");
 
+    // The clock is 5 s ahead, without drift.
     std::fs::write(dir.path().join("clock"), "5000000 0").unwrap();
     doctor(dir.path(), &format!("{cluster} --node-id 2 --test-clock clock"))
         .has("--shards", "failed", "set --shards 1")

@@ -29,9 +29,11 @@ use tokio::sync::mpsc;
 
 const MIB: u64 = 1024 * 1024;
 const DISK_MIB: u64 = 192;
+/// `--disk-free-min`: with less free space, the node rejects new tasks.
 const LOW_MIB: u64 = 64;
 const RESERVE_MIB: u64 = 24;
-const RESERVE_HALF: u64 = RESERVE_MIB / 2 * MIB;
+/// This much free space on a filled disk shows that the reserve was released.
+const HALF_RESERVE_BYTES: u64 = RESERVE_MIB / 2 * MIB;
 
 /// A small tmpfs that is unmounted on drop.
 struct SmallDisk {
@@ -199,7 +201,7 @@ async fn node_survives_and_recovers_from_full_disk() {
     let reserve = node.data_dir().join("reserve");
     eventually_within(TIMEOUT, "the reserve is released", || {
         match (reserve.exists(), disk.free()) {
-            (false, RESERVE_HALF..) => Ok(()),
+            (false, HALF_RESERVE_BYTES..) => Ok(()),
             (exists, free) => Err(format!(
                 "the reserve is {}present, {free} bytes are free",
                 if exists { "" } else { "not " }
@@ -263,6 +265,7 @@ async fn qualify_cancelling_most_tasks_frees_a_self_filled_disk() {
             Err(error) => assert_eq!(error.status(), Some(Status::Overloaded), "{error}"),
         }
     }
+    // Cancel three of every four tasks.
     for task in tasks.chunks(4).flat_map(|chunk| &chunk[1..]) {
         client.cancel_task(&task.to_string()).await.unwrap();
     }
@@ -329,7 +332,7 @@ async fn quorum_with_full_disks_rejects_tasks_and_recovers() {
     let reserve = data_dirs[2].as_ref().unwrap().join("reserve");
     eventually_within(TIMEOUT, "the reserve is released", || {
         match (reserve.exists(), third.free()) {
-            (false, RESERVE_HALF..) => Ok(()),
+            (false, HALF_RESERVE_BYTES..) => Ok(()),
             (exists, free) => Err(format!(
                 "the reserve is {}present, {free} bytes are free",
                 if exists { "" } else { "not " }

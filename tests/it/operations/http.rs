@@ -149,6 +149,7 @@ fn metrics_are_exported_and_updated() {
         (r#"requests_total{operation="create_task",code="ok"}"#, 2.0),
         (r#"requests_total{operation="create_task",code="invalid_request"}"#, 1.0),
         (r#"request_duration_seconds_count{operation="create_task"}"#, 3.0),
+        // This one includes the system shard.
         ("shards", 5.0),
         ("shards_leaderless", 0.0),
         ("leader_changes_total", 4.0),

@@ -1,4 +1,7 @@
 //! Tests the runbook "Stopped shard" with log entries that the state machine cannot apply.
+//!
+//! On a node with the injected [`FAULT`], applying a request that contains `poison:KIND` fails. The
+//! kinds are `error`, `panic`, `hang` and `loop`.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -25,7 +28,7 @@ struct Api {
     address: SocketAddr,
 }
 
-/// What the alarm says.
+/// A `shard_stopped` alarm. `index` is that of the log entry that cannot be applied.
 struct Stop {
     shard: String,
     index: String,
@@ -64,6 +67,7 @@ impl Api {
         (0..TASKS).map(create).collect()
     }
 
+    /// Tries to create a poisoned task, whose key is `kind`.
     fn poison(&self, kind: &str) -> StatusCode {
         self.call(Method::POST, "/v1/tasks", &task(kind, &format!("poison:{kind}"))).0
     }

@@ -3,7 +3,7 @@
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use crate::common::node::{ADMIN_PASSWORD, NodeProcess};
@@ -207,12 +207,12 @@ async fn dead_letters_are_listed_replayed_and_purged() {
     let mut node = NodeProcess::start_on_fixed_port(&[]);
     let client = admin(&node).await;
     let other_client = non_admin_client(&node, &client, "other", ClientLimits::default()).await;
-    let accepting = Arc::new(AtomicUsize::new(0));
+    let accepting = Arc::new(AtomicBool::new(false));
     let is_accepting = accepting.clone();
     let (_receiver, callback, mut deliveries) =
         start_receiver(move |_| match is_accepting.load(Ordering::Relaxed) {
-            0 => Reply::reject("not now").into(),
-            _ => Reply::Accept.into(),
+            false => Reply::reject("not now").into(),
+            true => Reply::Accept.into(),
         })
         .await;
     let mut ids = HashSet::new();
@@ -280,7 +280,7 @@ async fn dead_letters_are_listed_replayed_and_purged() {
     // filter.
     node.kill();
     tokio::task::block_in_place(|| node.restart());
-    accepting.store(1, Ordering::Relaxed);
+    accepting.store(true, Ordering::Relaxed);
     while deliveries.try_recv().is_ok() {}
     let chosen = client.get_dead_letter(&all[3].id).await.unwrap();
     let replayed = client.replay_dead_letter(&chosen.id, Default::default()).await.unwrap();
@@ -293,6 +293,7 @@ async fn dead_letters_are_listed_replayed_and_purged() {
     );
     assert_eq!(replayed.task, chosen.task, "a one-time task should keep its ID");
     let class = Some("bad_status".into());
+    // Nine of the ten rejected tasks are left.
     for (limit, expected) in [(Some(2), 2), (None, 7)] {
         let filter = DeadLetterFilter { class: class.clone(), limit, ..Default::default() };
         let replay = DeadLetterBulkRequest { filter, ..Default::default() };
@@ -450,7 +451,7 @@ async fn invalid_batch_items_fail_individually() {
 async fn recurring_tasks_honor_interval_overlap_and_end() {
     let node = NodeProcess::start(&[]);
     let client = admin(&node).await;
-    // Both of the receiver's response delays are longer than the tasks' 200 ms interval.
+    // The tasks "overlapping" and "slow" repeat every 200 ms, and their responses take longer.
     const OVERLAP_DELAY: Duration = Duration::from_secs(3);
     let respond = |received: &Received| match received.name.as_str() {
         "overlapping" => TimedReply { reply: Reply::Accept, delay: OVERLAP_DELAY },
@@ -579,7 +580,8 @@ async fn occurrences_missed_during_downtime_follow_policy() {
     }
     node.kill();
     assert!(deliveries.try_recv().is_err(), "no task should have fired yet");
-    // Simulate a downtime of one hour plus several intervals.
+    // Simulate a downtime that ends 9.5 intervals after the first due time, so that occurrences 0
+    // to 9 are missed.
     let downtime_ms = tasks[2].due_ms + 1_900 - now_ms();
     tokio::task::block_in_place(|| node.restart_after(Duration::from_millis(downtime_ms)));
     let mut seen: HashMap<ItemId, Vec<u64>> = HashMap::new();
@@ -591,6 +593,8 @@ async fn occurrences_missed_during_downtime_follow_policy() {
         first_lateness_ms.entry(received.task_id).or_insert(late_ms);
         seen.entry(received.task_id).or_default().push(received.occurrence);
     }
+    // The occurrence number and lateness of the first delivery of task `n`: 0 is `Skip`, 1 is
+    // `Once` and 2 is `All`.
     let first = |n: usize| (seen[&tasks[n].task_id][0], first_lateness_ms[&tasks[n].task_id]);
     assert!(first(0).0 >= 9 && first(1).0 >= 9, "{:?} {:?}", first(0), first(1));
     assert!(first(2).0 >= 6, "at most four missed occurrences should run: {:?}", first(2));
@@ -604,12 +608,13 @@ async fn occurrences_missed_during_downtime_follow_policy() {
     for (n, task) in tasks.iter().enumerate() {
         client.cancel_task(&task.task_id.to_string()).await.unwrap();
         let history = task_history(&client, task.task_id).await;
+        let (first_occurrence, _) = first(n);
         // When the node skipped or merged the missed occurrences that precede the first delivery.
         let skipped_ms = history
             .iter()
-            .find(|entry| entry.occurrence + entry.count == first(n).0)
+            .find(|entry| entry.occurrence + entry.count == first_occurrence)
             .map(|entry| entry.ended_ms);
-        let due_ms = task.due_ms + first(n).0 * 200;
+        let due_ms = task.due_ms + first_occurrence * 200;
         match n {
             0 => assert!(
                 skipped_ms.is_some_and(|at| at < due_ms && due_ms <= at + 200),
@@ -799,6 +804,7 @@ async fn list_applies_filters() {
         all_clients.contains(&other_task.task_id) && all_clients.len() == 13,
         "by name, across all clients: {all_clients:?}"
     );
+    // A page token of an unfiltered list is not valid for a list by name.
     let first_page = proto::ListTasksRequest { limit: 1, ..list_unfinished() };
     let next_token = client.call(first_page).await.unwrap().next_token;
     let by_name = name("job").into_message();

@@ -310,6 +310,7 @@ async fn rate_limits_follow_the_clock() {
         api.create("/v1/tasks", task).await;
         api.create("/v1/jobs", json!({"queue": "mail", "payload": "x", "delay": "1m"})).await;
     }
+    // One of each starts after a minute, and then one per hour.
     api.advance("2h30m").await;
     assert_eq!((hook.due_times().len(), starts.lock().unwrap().len()), (3, 3));
 }
@@ -333,6 +334,7 @@ async fn rate_limits_and_blocks_of_keys_follow_the_clock() {
     let starts = api.start_worker(0).await;
     api.advance("2h30m").await;
     let starts = starts.lock().unwrap().clone();
+    // The jobs of key "a" start an hour apart, and the blocked job starts between them.
     assert_eq!(starts[1..], [starts[0] + HOUR_MS, unblocked_ms, starts[0] + 2 * HOUR_MS]);
     assert_eq!(api.get(&blocked).await["state"], "succeeded");
 }
@@ -341,6 +343,7 @@ async fn rate_limits_and_blocks_of_keys_follow_the_clock() {
 async fn parked_tasks_that_are_due_at_the_target_are_delivered() {
     let (_node, api) = start(&["--virtual-clock"]);
     let hook = Webhook::start(None, true).await;
+    // Two of the three tasks are parked: they wait for the destination's concurrency limit.
     api.ok(Method::PUT, "/v1/destinations/crm", json!({"url": hook.url(), "concurrency": 1})).await;
     let due = format_instant(api.now_ms().await + DAY_MS);
     for _ in 0..3 {

@@ -75,6 +75,7 @@ class NameServer(asyncio.DatagramProtocol):
         if b"victim" not in query:
             self.ignored += 1
             return
+        # The question follows the 12-byte header: a name that ends with 0, a type and a class.
         question = query[12 : query.index(b"\0", 12) + 5]
         is_ipv4 = question[-4:-2] == b"\0\1"
         header = query[:2] + struct.pack(">5H", 0x8180, 1, is_ipv4, 0, 0)
@@ -260,7 +261,7 @@ class Benchmark:
         terms_before = sum(shard["term"] for shard in await self.shards())
         attacker = start_child(self.stack, run_attacker, self.plan)
         victim = start_child(self.stack, run_victim, self.plan)
-        exhausted = collections.defaultdict(set)
+        exhausted_budgets = collections.defaultdict(set)
         other_alarms = set()
         for second in [*range(0, self.args.time, 5), self.args.time]:
             await sleep_until(self.plan.start + second)
@@ -268,11 +269,12 @@ class Benchmark:
             print(f"{second:3} s: peak memory so far {peaks} MiB")
             for alarm in (await self.admin.call("GET", "/v1/alarms"))["alarms"]:
                 if found := re.match(r"The '(\w+)' budget .*? work of (.+?)\. ", alarm["text"]):
-                    exhausted[found[2]].add(found[1])
+                    budget, tenant = found.groups()
+                    exhausted_budgets[tenant].add(budget)
                 else:
                     other_alarms.add(alarm["kind"])
         await self.report_attacks(*await attacker)
-        for tenant, budgets in sorted(exhausted.items()):
+        for tenant, budgets in sorted(exhausted_budgets.items()):
             print(f"Budgets exhausted for {tenant}: {', '.join(sorted(budgets))}")
         print(f"Other alarms: {', '.join(sorted(other_alarms)) or 'none'}")
         terms = sum(shard.get("term") or 0 for shard in await self.shards())
@@ -286,7 +288,7 @@ class Benchmark:
             cells = "".join(f"{count[column]:11,}" for column in columns)
             print(f"{name:24}{cells}  {count.get('example', '')}".rstrip())
             # A quota may reject all of an attack.
-            valid = count["accepted"] + self.args.quota * count["rejected"]
+            valid = count["accepted"] + (count["rejected"] if self.args.quota else 0)
             if valid == 0 or count["unexpected"] > count["accepted"] + count["rejected"]:
                 self.failures.append(f"the attack {name} was not accepted")
         print(f"\nThe attacker used {cpu_seconds:.1f} s of CPU time")
@@ -311,6 +313,7 @@ class Benchmark:
             print(f"  {count:,} times {rejection}")
         if rejections or lost:
             self.failures.append(f"the victim had {rejections.total()} rejections and lost {lost} tasks")
+        # Lateness by 5 s period of the due time. Negative periods precede the attack.
         periods = collections.defaultdict(list)
         for task, arrival in results:
             if not task.rejection:

@@ -27,7 +27,8 @@ CLIENTS = ("python", "python-async", "typescript", "go", "rust")
 NETWORK_FAULTS = ("cut-off", "disappear", "freeze", "link", "no-inbound", "no-outbound", "large-packets")
 FAULTS = (*NETWORK_FAULTS, "restart")
 PROXIES = ("nginx", "haproxy")
-# The ways in which applications reach the nodes, and for how long each may hold them.
+# The ways in which applications reach the nodes. Each has a limit for how long a fault may hold
+# (delay) a call, the start of a job, or a wait for a result.
 HELD_SECONDS_MAX = {"direct": 2, "nginx": 3, "haproxy": 3, "service": 2}
 CALL_SECONDS_GOAL = 1
 # The fault "large-packets" drops longer packets.
@@ -157,7 +158,8 @@ class Application:
         start_delays = [first_attempts[name].start - due for name, due in ticks.items() if name in first_attempts]
         # A wait is held from the time at which its job's handler returned.
         wait_delays = [wait.end - max(wait.start, first_attempts.get(wait.name, wait).end) for wait in waits]
-        # A claim whose response was delayed can arrive with an expired lease. No work is lost then.
+        # An attempt lost its lease if it failed or was repeated. Ignore those of up to a second: a
+        # claim whose response was delayed can arrive with an expired lease, and loses no work.
         lost = [
             event
             for event in events
@@ -196,7 +198,7 @@ class Benchmark:
         network_faults = [fault for fault in NETWORK_FAULTS if fault in self.args.only]
         # "service" comes last, because names resolve to old addresses for a while after a restart.
         for via in HELD_SECONDS_MAX:
-            faults = network_faults * (via in self.args.via)
+            faults = list(network_faults) if via in self.args.via else []
             if via == "service" and "restart" in self.args.only:
                 faults.append("restart")
             self.measure(faults, via)
@@ -277,9 +279,10 @@ class Benchmark:
         print(f"{time.strftime('%T', time.gmtime(start))} {self.via}, {title}; held longest (s): {slowest}")
 
     def fail_each_node(self, fault):
-        """Then, for each client that never used the node that failed, fails the one that it uses."""
+        """Fails each node in turn. Then fails the node that each unaffected client uses most."""
         # Behind a proxy, the packets do not show which node a client uses.
         unaffected = set() if self.via in PROXIES else set(self.applications)
+        # None stands for an extra round, whose node is chosen below.
         for node in [*NODES, *[None] * len(self.applications)]:
             if node is None and not unaffected:
                 break

@@ -82,6 +82,7 @@ class Node:
 
     def cpu_seconds(self):
         fields = Path(f"/proc/{self.process.pid}/stat").read_text().rpartition(")")[2].split()
+        # utime and stime, in clock ticks.
         return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
     def memory_mb(self):
@@ -317,6 +318,8 @@ async def rates(node, scale):
         await drain(node, queue, "complete", count, lambda job: job["concurrency_key"].startswith("other"))
         return count / (time.monotonic() - started), (node.cpu_seconds() - cpu_before) / count * 1e6
 
+    # Both queues have "other" keys without a limit. Only the queue "with" also has "held" keys,
+    # which have used up their limit and still have jobs.
     for queue in ("without", "with"):
         await node.call("PUT", f"/queues/{queue}", {"rate_limit_per_key": 1, "rate_period": "1m"})
         for key in range(OTHER_KEYS):

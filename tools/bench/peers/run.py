@@ -218,6 +218,7 @@ class Servers(contextlib.ExitStack):
         return Cluster(self.callback, nodes, *build.flags, options=options, password=PASSWORD, env=ENVIRONMENT).nodes
 
     def floor(self):
+        """Starts go/floor, a minimal server that shows what the SDK and the disk alone allow."""
         port = free_port()
         self.start(TOOLS / "go/floor", "--port", port, "--file", self.directory / "floor")
         self.wait_for_output("ready")
@@ -249,6 +250,7 @@ class Servers(contextlib.ExitStack):
 
 
 def measure_jobs(servers, row, system, args):
+    """Takes one sample. `system` is a `Build`, "peer" (the competing product) or "floor"."""
     if system == "peer":
         adapter, port = "bullmq", servers.redis()
     elif system == "floor":
@@ -301,6 +303,7 @@ def compare(name, build, other_build, args):
             details = " ".join(f"{key}={value:.1f}" for key, value in sample.items())
             print(f"{name} {pair + 1}/{args.pairs} {peer_name if side == 'peer' else side.capitalize()}: {details}", file=sys.stderr)
     ratios = [ours["value"] / theirs["value"] for ours, theirs in zip(samples["boomerang"], samples["peer"])]
+    # A ratio above 1 always means that Boomerang is better.
     if row.mode == "latency":
         ratios = [1 / ratio for ratio in ratios]
     return {

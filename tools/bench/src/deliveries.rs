@@ -234,12 +234,15 @@ pub(super) fn slices(mut times_us: Vec<u64>) -> Vec<f64> {
     if total < SLICES {
         return Vec::new();
     }
-    let mut start = (0, 0);
+    let mut start_index = 0;
+    let mut start_us = 0;
     let slice = |number: usize| {
-        let end = (total * number / SLICES, times_us[total * number / SLICES - 1]);
-        let count = end.0 - start.0;
-        let duration_us = end.1 - start.1;
-        start = end;
+        let end_index = total * number / SLICES;
+        let end_us = times_us[end_index - 1];
+        let count = end_index - start_index;
+        let duration_us = end_us - start_us;
+        start_index = end_index;
+        start_us = end_us;
         rate(count as u64, duration_us)
     };
     (1..=SLICES).map(slice).collect()

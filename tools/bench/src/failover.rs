@@ -200,6 +200,7 @@ async fn wait_for_new_terms(
                     gaps.insert(shard, arrival.arrived_us.saturating_sub(*last_us));
                 }
                 Some((term, _)) if arrival.fence.term < *term => {}
+                // A delivery of the old leader that arrived late, or the shard's first delivery.
                 _ => {
                     terms.insert(shard, (arrival.fence.term, arrival.arrived_us));
                 }

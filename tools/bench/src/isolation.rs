@@ -1,4 +1,7 @@
 //! `boomerang-bench isolation`: how the workflows of one namespace affect the tasks of another.
+//!
+//! The victim registers tasks at a fixed rate through three phases: alone, while the attacker runs
+//! a workflow that starts itself recursively, and while many of the attacker's steps wait for jobs.
 
 use std::pin::pin;
 use std::time::{Duration, Instant};
@@ -163,9 +166,10 @@ impl IsolationTest {
                 self.violations.push(format!("cancelling the recursive workflow failed: {error}"))
             }
         }
+        let has_unfinished_runs = |(started, finished): (u64, u64)| started > finished;
         let mut counts = self.run_counts().await?;
         let mut changed_at = Instant::now();
-        while (counts.0 > counts.1 || changed_at.elapsed() < QUIET_PERIOD)
+        while (has_unfinished_runs(counts) || changed_at.elapsed() < QUIET_PERIOD)
             && start_time.elapsed() < QUIET_PERIOD + self.wait
         {
             sleep(POLL_INTERVAL).await;
@@ -175,7 +179,7 @@ impl IsolationTest {
                 changed_at = Instant::now();
             }
         }
-        if counts.0 > counts.1 || changed_at.elapsed() < QUIET_PERIOD {
+        if has_unfinished_runs(counts) || changed_at.elapsed() < QUIET_PERIOD {
             self.violations.push(format!(
                 "the sub-workflows of run {run_id} did not stop within --wait of its cancel"
             ));

@@ -255,12 +255,14 @@ pub(super) async fn register(
             // Tasks to retry. They were rejected for overload, so they are definitely not stored.
             let mut retries: Vec<u64> = Vec::new();
             let mut last_acknowledged_at = Instant::now();
+            // While this is set, nothing is sent. It is cleared by the backoff.
             let mut last_rejection: Option<ClientError> = None;
             loop {
                 while last_rejection.is_none() && in_flight.len() < spec.inflight {
                     let mut numbers =
                         retries.split_off(retries.len().saturating_sub(batch as usize));
                     if numbers.is_empty() {
+                        // Nothing to retry, so take the next new tasks.
                         let first = next.fetch_add(batch, Ordering::Relaxed);
                         numbers = (first..(first + batch).min(tasks)).collect();
                     }
@@ -398,7 +400,8 @@ pub(super) async fn cancel(
                     back_off_if_overloaded(error).await;
                 }
                 if errors.iter().any(|error| matches!(error, ClientError::Connect { .. })) {
-                    // The node is unreachable, so skip the remaining batches.
+                    // The node is unreachable, so skip the remaining batches. This number is past
+                    // the last batch, and further increments cannot overflow it.
                     next.store(u64::MAX / 2, Ordering::Relaxed);
                 }
             }

@@ -372,6 +372,7 @@ async fn run_checked(command: &mut Command) -> Result<String, ToolError> {
 
 /// Returns the target and message of a WARN or ERROR log line, without its fields.
 fn parse_warning(line: &str) -> Option<String> {
+    // A line starts with a timestamp such as 2026-11-29T17:00:00Z, followed by the level.
     let mut words = line.split_whitespace().skip_while(|word| !word.starts_with("20"));
     words.next()?;
     words.next().filter(|level| ["WARN", "ERROR"].contains(level))?;
@@ -402,6 +403,7 @@ fn io_error(verb: &str, path: &Path, error: &io::Error) -> ToolError {
 mod tests {
     use super::*;
 
+    /// Shard `n` is led by `nodes[n]`, and the system shard by node 1.
     fn leaders(nodes: &[u64]) -> Leaders {
         let shards = (0..).map(Some).zip(nodes);
         [(None, &1)]

@@ -72,6 +72,7 @@ pub(super) async fn run(args: LoginsBench, global: &Global) -> Result<Report, To
     let mut baseline = Vec::new();
     let mut under_attack = Vec::new();
     let mut total = RequestStats::new();
+    // Returns the stats after the warm-up. `total` includes the warm-up.
     let mut measure = async || {
         let mut stats = RequestStats::new();
         for time in [WARM_UP, time / ROUNDS] {

@@ -222,9 +222,9 @@ impl Bench {
             let arrival_count = self.arrivals.len();
             // The comparison is expensive, so run it only if there are enough deliveries to cover
             // all tasks, and some of them are new.
-            if arrival_count >= acknowledged.len() && arrival_count > compared_count
-                || acknowledged.is_empty()
-            {
+            let may_be_complete =
+                arrival_count >= acknowledged.len() && arrival_count > compared_count;
+            if may_be_complete || acknowledged.is_empty() {
                 compared_count = arrival_count;
                 if self.arrivals.compare(acknowledged).lost.is_empty() {
                     tokio::time::sleep(LINGER).await;
@@ -340,6 +340,9 @@ mod tests {
         (std::fs::read_to_string(file.path()).unwrap(), result)
     }
 
+    /// A registration number that is never reached.
+    const REJECT_NONE: u64 = u64::MAX;
+
     /// Starts a fake node that stores and fires nothing, and returns its address. It rejects
     /// registration number `rejected_number` with a permanent error.
     async fn fake_node(rejected_number: u64) -> String {
@@ -391,7 +394,7 @@ mod tests {
 
     #[tokio::test]
     async fn register_counts_responses_and_cleans_up() {
-        let (report, result) = bench("register --tasks 50", &fake_node(u64::MAX).await).await;
+        let (report, result) = bench("register --tasks 50", &fake_node(REJECT_NONE).await).await;
         result.unwrap();
         assert_eq!(
             (report["sent"].as_u64(), report["acknowledged"].as_u64()),
@@ -443,6 +446,7 @@ mod tests {
 
     #[tokio::test]
     async fn idempotency_keys_flag_gives_each_task_a_unique_key() {
+        // Without the flag, the only key seen is the empty one.
         for (flag, keys) in [("", 1), ("--idempotency-keys", 40)] {
             let fake = FakeNode::start().await;
             let address = fake.address();
@@ -497,7 +501,7 @@ mod tests {
             "fire --tasks 5 --spread 1ms --lead 0s --wait 0s --pending 20 --protocol udp",
             "drain --tasks 5 --lead 0s --wait 0s --protocol http",
         ] {
-            let (report, result) = bench(line, &fake_node(u64::MAX).await).await;
+            let (report, result) = bench(line, &fake_node(REJECT_NONE).await).await;
             assert_eq!(result.unwrap_err(), "5 of 5 acknowledged were lost", "{line}");
             assert_eq!(
                 (report["fired"].as_u64(), report["lost"].as_u64()),

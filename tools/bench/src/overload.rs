@@ -73,8 +73,8 @@ const WARM_UP_DIVISOR: u32 = 4;
 const SETTLE_TIME: Duration = Duration::from_secs(3);
 /// Interval at which the open loop wakes up to send the requests whose send time has come.
 const TICK: Duration = Duration::from_millis(2);
-/// A [`RequestKind::Fire`] task is due after `NEAR_MS_MIN` plus a random delay of up to `NEAR_MS`.
-const NEAR_MS: u64 = 2_000;
+/// A [`RequestKind::Fire`] task is due after `NEAR_MS_MIN` plus a random delay of up to this.
+const NEAR_SPREAD_MS: u64 = 2_000;
 const NEAR_MS_MIN: u64 = 500;
 /// Minimum delay of a far task. It puts the due time after the end of the benchmark, and beyond the
 /// nodes' timer window.
@@ -107,6 +107,7 @@ pub(super) struct RequestStats {
     pub not_sent: u64,
     pub accepted_us: Histogram<u64>,
     rejected_us: Histogram<u64>,
+    /// The same failures as in `failed`, by error message.
     pub failures: BTreeMap<String, u64>,
 }
 
@@ -307,7 +308,7 @@ impl LoadGenerator {
                 self.register(kind, number, self.pick_due_time()).await
             }
             RequestKind::Fire => {
-                let due = Due::In(NEAR_MS_MIN + rand::random_range(0..NEAR_MS));
+                let due = Due::In(NEAR_MS_MIN + rand::random_range(0..NEAR_SPREAD_MS));
                 self.register(kind, number, (due, true)).await
             }
             RequestKind::Batch => self.register_batch(number).await,
@@ -385,6 +386,7 @@ impl LoadGenerator {
     async fn cancel(&self, number: u64) -> Option<ClientError> {
         let task_id = self.take_changeable().await?;
         let sent_at = Instant::now();
+        // `Ok(None)` means that the task was not found, which is a response and not a failure.
         let result = match self.client(number).cancel_task(&task_id.to_string()).await {
             Err(error) if is_gone(&error) => Ok(None),
             result => result.map(Some),
@@ -472,7 +474,8 @@ impl LoadGenerator {
                 (RequestKind::List, LISTS_IN_FLIGHT),
                 (RequestKind::Cancel, DEFAULT_IN_FLIGHT),
             ] {
-                for _ in 0..if self.kinds.contains(&kind) { initial * multiplier } else { 0 } {
+                let added = if self.kinds.contains(&kind) { initial * multiplier } else { 0 };
+                for _ in 0..added {
                     let generator = self.clone();
                     let stop = stop.clone();
                     workers.spawn(async move { generator.run_closed_loop(kind, &stop).await });
@@ -493,7 +496,8 @@ impl LoadGenerator {
                 meets_latency_goals(&RequestKind::ALL.map(|kind| (kind, self.stats(kind).clone())));
             let capacity = Capacity { in_flight, per_second };
             let improved = capacity.total() >= best.total() * IMPROVEMENT_MIN;
-            if capacity.total() > best.total() && within_goals || round == 0 {
+            let is_best = capacity.total() > best.total() && within_goals;
+            if is_best || round == 0 {
                 best = capacity;
             }
             if !improved || !within_goals {
@@ -539,6 +543,7 @@ impl LoadGenerator {
                 .add(joined.expect("pacer does not panic"))
                 .expect("histograms have the same bounds");
         }
+        // Each request in flight holds a permit, so this waits for the last response.
         let _all = permits.acquire_many(inflight_max).await;
         late_us
     }
@@ -596,17 +601,17 @@ pub(super) async fn run(args: OverloadBench, global: &Global) -> Result<Report, 
         )
         .into());
     }
-    let division = Cores::divide();
-    if let Some(division) = &division {
-        cores::run_on(&division.nodes)?;
+    let core_split = Cores::divide();
+    if let Some(split) = &core_split {
+        cores::run_on(&split.nodes)?;
     }
     let cluster = LocalCluster::start(nodes, server, global, open_loop.quiet).await?;
-    if let Some(division) = &division {
-        cores::run_on(&division.generator)?;
+    if let Some(split) = &core_split {
+        cores::run_on(&split.generator)?;
     }
     let load = open_loop.load();
     let params = json!({
-        "node_cores": division.map(|division| division.nodes.len()),
+        "node_cores": core_split.map(|split| split.nodes.len()),
         "factor": factor,
         "capacity": fixed_capacity,
         "kinds": kinds.iter().map(|kind| kind.name()).collect::<Vec<_>>().join(","),
@@ -625,7 +630,7 @@ pub(super) async fn run(args: OverloadBench, global: &Global) -> Result<Report, 
     let capacity = generator.calibrate(calibrate).await;
     tokio::time::sleep(SETTLE_TIME).await;
     generator.reset_stats();
-    generator.sample_from_ms.store(now_ms() + millis(time) + NEAR_MS, Ordering::Relaxed);
+    generator.sample_from_ms.store(now_ms() + millis(time) + NEAR_SPREAD_MS, Ordering::Relaxed);
 
     generator.bench.progress.phase("overloading", 0);
     let before = cluster.read_counters().await?;
@@ -687,12 +692,14 @@ struct Results {
     /// The number of new tasks.
     accepted: u64,
     capacity: Capacity,
+    /// How far each request was sent behind its schedule.
     late_us: Histogram<u64>,
     stats_by_kind: Vec<(RequestKind, RequestStats)>,
     delivery_stats: DeliveryStats,
     tracker: TaskTracker,
+    /// The cluster's pending task count, if it could be read.
     pending: Option<u64>,
-    /// The peak memory of each node, in bytes.
+    /// Each node's ID and peak memory in bytes.
     memory: Vec<(u64, u64)>,
 }
 
@@ -783,12 +790,13 @@ impl Results {
         let total = self.total();
         let Self { elapsed, accepted, stats_by_kind, delivery_stats, tracker, pending, .. } = self;
         let lower_bound = tracker.pending_bounds().0;
-        let missing =
+        // Both methods may detect the same lost far task, so take the larger count.
+        let far_lost =
             pending.map_or(0, |pending| lower_bound.saturating_sub(pending)).max(tracker.not_found);
         let mut latency_us = histogram();
         let mut counts = Counts {
             fired: delivery_stats.fired,
-            lost: delivery_stats.lost.len() as u64 + missing,
+            lost: delivery_stats.lost.len() as u64 + far_lost,
             early: delivery_stats.early,
             duplicates: delivery_stats.duplicates,
             ..Counts::default()

@@ -45,8 +45,8 @@ impl Timing {
         }
     }
 
-    /// The report field for `timings`. As text, each becomes a line that a tier's summary
-    /// collects: `timing: NAME: MEASURED (goal GOAL) met|missed`.
+    /// The report field for `timings`. As text, each becomes a line that the test runner's
+    /// summary collects: `timing: NAME: MEASURED (goal GOAL) met|missed`.
     pub fn field(timings: &[Self]) -> (String, Value) {
         let line = |Self { name, measured, goal, is_met }: &Self| {
             format!("{name}: {measured} (goal {goal}) {}", if *is_met { "met" } else { "missed" })

@@ -50,6 +50,7 @@ pub(super) async fn run(args: WorkflowBench, global: &Global) -> Result<Report, 
         failures: BTreeMap::new(),
     };
     let mut extra = Map::new();
+    // The chain and the fan-out run once each, unless their size is 0.
     for (phase, runs, widths) in [
         ("three_steps", runs, vec![1; 3]),
         ("chain", chain.min(1), vec![1; chain as usize]),

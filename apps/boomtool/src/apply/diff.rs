@@ -66,6 +66,7 @@ fn compare(path: &str, from: &Value, to: &Value, with_values: bool, found: &mut 
             compare(&path, &from[field], &to[field], with_values && field != "env", found);
         }
     }
+    // If no inner field explains the difference, report the value as a whole.
     if found.len() == count_before {
         let value = |value: &Value| with_values.then(|| value.clone());
         found.push(Change { field: path.to_owned(), from: value(from), to: value(to) });

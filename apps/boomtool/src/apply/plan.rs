@@ -51,6 +51,7 @@ pub(super) async fn compare(
         }
         _ => Err(error),
     };
+    // `differences` is `None` if the resource is not stored yet.
     let (is_changed, differences) = match &resource.request {
         Request::Destination(request) => {
             let request = proto::PutDestinationRequest { dry_run: true, ..(**request).clone() };
@@ -164,9 +165,9 @@ fn schedule_changes(mut stored: Schedule, task: &proto::Task) -> Vec<Change> {
 /// destinations last.
 pub(super) async fn prune(client: &Client, manifest: &Manifest) -> Result<Vec<Plan>, ToolError> {
     let defined: BTreeSet<&Id> = manifest.resources.iter().map(|resource| &resource.id).collect();
-    let mut users: BTreeMap<&Id, &Id> = BTreeMap::new();
+    let mut referrers: BTreeMap<&Id, &Id> = BTreeMap::new();
     for resource in &manifest.resources {
-        users.extend(resource.references.iter().map(|id| (id, &resource.id)));
+        referrers.extend(resource.references.iter().map(|id| (id, &resource.id)));
     }
     let mut plans = Vec::new();
     for &kind in manifest.sections.iter().rev() {
@@ -179,7 +180,7 @@ pub(super) async fn prune(client: &Client, manifest: &Manifest) -> Result<Vec<Pl
             if kind == Kind::Schedule && found(client.get_schedule(&id.name).await)?.is_none() {
                 continue;
             }
-            let note = match users.get(&id) {
+            let note = match referrers.get(&id) {
                 Some(user) => Some(format!("{user} refers to it")),
                 None => {
                     has_jobs.then(|| "it still has jobs; see 'boomtool queue purge'".to_owned())

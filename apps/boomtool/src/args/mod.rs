@@ -475,16 +475,16 @@ fn described(values: &[(&'static str, &'static str)]) -> Vec<PossibleValue> {
 /// Parses a non-zero size such as `65536`, `64KiB`, `1MiB` or `1GiB`.
 pub fn parse_bytes(text: &str) -> Result<u64, String> {
     const HINT: &str = "use a value like 65536, 64KiB, 1MiB or 1GiB";
-    let digits = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
-    let (number, unit) = text.split_at(digits);
-    let unit = match unit {
+    let digit_count = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
+    let (number, unit) = text.split_at(digit_count);
+    let unit_bytes = match unit {
         "" | "B" => 1,
         "KiB" => 1 << 10,
         "MiB" => 1 << 20,
         "GiB" => 1 << 30,
         _ => return Err(format!("unknown size unit '{unit}'; {HINT}")),
     };
-    match number.parse::<u64>().ok().and_then(|number| number.checked_mul(unit)) {
+    match number.parse::<u64>().ok().and_then(|number| number.checked_mul(unit_bytes)) {
         Some(0) => Err("must not be zero".into()),
         Some(bytes) => Ok(bytes),
         None => Err(format!("'{text}' is not a size; {HINT}")),

@@ -109,7 +109,8 @@ async fn await_claim(client: &Client, job: &Job, claim: u32) -> Result<(), Clien
     loop {
         let future_due = job.due.filter(|due| due.0 > now_ms());
         let response = with_retries(|| client.call(request.clone())).await?;
-        if response.claim > 0 || response.ended {
+        let has_started = response.claim > 0;
+        if has_started || response.ended {
             return Ok(());
         }
         let name = &job.queue;

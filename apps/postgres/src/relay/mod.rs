@@ -156,6 +156,7 @@ struct Relay<'a> {
     metrics: &'a Metrics,
     stop: &'a CancellationToken,
     rounds: JoinSet<(Claim, Report)>,
+    /// A finished round whose outcomes are not stored yet.
     unsettled: Option<(Claim, Report)>,
     /// Nothing is claimed while this is false, so an outage does not mark the backlog as sent.
     is_cluster_usable: bool,
@@ -250,9 +251,11 @@ impl Relay<'_> {
         if let Some(reason) = first_reason {
             tracing::warn!(rows = postponed, reason, "rows postponed");
         }
+        let is_mostly_postponed = postponed * 2 > report.outcomes.len();
+        // Shrink the rounds quickly under overload, and grow them slowly otherwise.
         if report.is_overloaded && self.round_rows > ROUND_ROWS_MIN {
             self.round_rows = (self.round_rows * 3 / 4).max(ROUND_ROWS_MIN);
-        } else if postponed * 2 > report.outcomes.len() {
+        } else if is_mostly_postponed {
             self.include_rejected = false;
         } else if !report.is_overloaded {
             self.round_rows = (self.round_rows + 10).min(ROUND_ROWS_MAX);

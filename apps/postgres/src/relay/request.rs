@@ -54,8 +54,8 @@ pub struct Create {
     pub body: String,
     /// How long the cluster remembers the idempotency key, at least. A queue may do so for longer.
     pub remembered_for: Duration,
-    /// A different request with this idempotency key counts as the same one. Either the key is the
-    /// row's own, or two identical calls differ in their computed `due`.
+    /// A conflict on the idempotency key means that the work already exists. That is so if the key
+    /// was derived from the row's ID, or if `due` was computed, which differs between two calls.
     pub conflict_is_repeat: bool,
 }
 
@@ -88,11 +88,12 @@ fn create(row: &Row, resource: Resource, fields: &Fields<'_>, json_bytes: usize)
     let is_set = |name| fields.get(name).is_some_and(|value| value.get() != "null");
     let duration = |name| parse_duration(&text(fields, name)?).ok();
 
+    // Turn a delay into a due time, so that it counts from the row's creation.
     // Without a due time, a recurring task is first due after one interval.
     let delay = duration(if is_set("delay") { "delay" } else { "every" });
     let due = delay.filter(|delay| !is_set("due") && *delay < DELAY_MAX);
     let due = due.map(|delay| u128::from(row.created_ms) + delay.as_millis());
-    let has_own_key = is_set("idempotency_key") && fields["idempotency_key"].get() != r#""""#;
+    let has_user_key = is_set("idempotency_key") && fields["idempotency_key"].get() != r#""""#;
 
     let (queue, remembered_for) = match resource {
         Resource::Task => {
@@ -108,21 +109,21 @@ fn create(row: &Row, resource: Resource, fields: &Fields<'_>, json_bytes: usize)
     if let Some(due) = due {
         let _ = write!(body, r#""due":{due},"#);
     }
-    if !has_own_key {
+    if !has_user_key {
         let key = Slot::for_time(row.created_ms).idempotency_key(format_args!("outbox-{}", row.id));
         body.extend([r#""idempotency_key":""#, &key, r#"","#]);
     }
     for (&name, value) in fields {
         match name {
             "delay" | "due" if due.is_some() => {}
-            "idempotency_key" if !has_own_key => {}
+            "idempotency_key" if !has_user_key => {}
             _ => body.extend(["\"", name, "\":", value.get(), ","]),
         }
     }
     // The last comma. There is one, because the body has an idempotency key.
     body.pop();
     body.push('}');
-    let conflict_is_repeat = !has_own_key || due.is_some();
+    let conflict_is_repeat = !has_user_key || due.is_some();
     Create { resource, queue, body, remembered_for, conflict_is_repeat }
 }
 

@@ -1,5 +1,6 @@
-//! Sends the rows of one claim, and decides the outcome of each. No two of the rows share a key, so
-//! they may be applied in any order.
+//! A *round* sends the outbox rows of one claim to the cluster, and decides the outcome of each. No
+//! two of the rows share a key, so they may be applied in any order. The claim leases the rows for
+//! [`LEASE`], after which another relay may send them.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -104,9 +105,11 @@ impl<'a> Round<'a> {
         self.report.into_inner()
     }
 
+    /// Groups the rows into requests of at most `--frame-max` bytes. Invalid rows fail at once.
     fn plan(&self, rows: Vec<Row>) -> Vec<BoxFuture<'_, ()>> {
         let frame_max = self.settings.frame_max as usize;
         let mut calls = Vec::new();
+        // For each resource and queue, the batch that is being filled and its size in bytes.
         let mut batches = BTreeMap::<(Resource, String), (Vec<Item>, usize)>::new();
         for mut row in rows {
             let too_large = || {
@@ -201,10 +204,12 @@ impl<'a> Round<'a> {
         Ok(results.into_iter().map(check).collect())
     }
 
-    /// Removes the rows that are unsafe to send again, and records their outcomes.
+    /// Removes the rows that are unsafe to send again, and records their outcomes. A row is unsafe
+    /// if an earlier attempt may have taken effect, and its idempotency key may be forgotten by
+    /// the end of the lease.
     async fn remove_expired(&self, items: &mut Vec<Item>) {
-        let outlives = |row: &Row, limit| row.resend_age.is_some_and(|age| age + LEASE > limit);
-        let is_old = |(row, create): &&Item| outlives(row, create.remembered_for);
+        let may_outlive = |row: &Row, limit| row.resend_age.is_some_and(|age| age + LEASE > limit);
+        let is_old = |(row, create): &&Item| may_outlive(row, create.remembered_for);
         let Some((_, old)) = items.iter().find(is_old) else { return };
         let retention = match old.resource {
             Resource::Job => self.retention(&old.queue).await,
@@ -212,8 +217,8 @@ impl<'a> Round<'a> {
         };
         items.retain(|(row, create)| {
             let failure = match &retention {
-                _ if !outlives(row, create.remembered_for) => return true,
-                Ok(retention) if !outlives(row, *retention) => return true,
+                _ if !may_outlive(row, create.remembered_for) => return true,
+                Ok(retention) if !may_outlive(row, *retention) => return true,
                 Ok(retention) => outcome_unknown(create.remembered_for.max(*retention)),
                 Err(failure) => failure.clone(),
             };
@@ -232,6 +237,7 @@ impl<'a> Round<'a> {
         }
     }
 
+    /// Takes two rounds: the first resolves the key to a `Row::target`, and the second cancels it.
     async fn cancel(&self, row: Row, resource: Resource, lookup: String) {
         let result =
             match &row.target {

@@ -72,10 +72,8 @@ impl Allowlist {
             _ if self.allow_shell => Ok(()),
             (None, Some(program)) if command.shell.is_empty() => {
                 check_listed("command", &self.allow_command, program)?;
-                if program.contains('/')
-                    && !program.starts_with('/')
-                    && !command.working_dir.is_empty()
-                {
+                let is_relative_path = program.contains('/') && !program.starts_with('/');
+                if is_relative_path && !command.working_dir.is_empty() {
                     return Err(format!(
                         "a job with the relative program path '{program}' cannot set a working \
                          directory; see --allow-command"
@@ -96,6 +94,7 @@ impl Allowlist {
         let user = if name.is_empty() { self.default_user } else { Some(parse_user(name)?) };
         let [uid, default_uid] =
             [user, self.default_user].map(|user| user.map_or(own_uid, |user| user.uid));
+        // The default user needs no entry in the list, unless it is root and there is a list.
         if uid == 0 && (default_uid != 0 || !self.allow_user.is_empty()) {
             self.check_user("0").or_else(|_| self.check_user("root"))?;
         } else if uid != default_uid {

@@ -98,8 +98,8 @@ impl Containers {
     }
 
     /// Selects the containers of this claim and of the job's earlier claims. It never selects a
-    /// later claim, so a worker that has lost its lease cannot stop its successor. A cluster that
-    /// was restored from another one's backup has the same job IDs.
+    /// later claim, so a worker that has lost its lease cannot stop its successor. It requires the
+    /// cluster label too, because a cluster restored from another's backup has the same job IDs.
     pub fn claims_up_to(&self, job: &Job) -> Selector {
         let labels = self.labels(job);
         let labels = [CLUSTER_LABEL, JOB_ID_LABEL].map(|key| format!("{key}={}", labels[key]));
@@ -180,7 +180,8 @@ impl Exit {
     }
 }
 
-/// Declines a job that may never be able to run, so not forever.
+/// Returns the job to its queue without counting an attempt. Perhaps no worker can ever run it,
+/// so an attempt fails once in [`DECLINED_CLAIMS_MAX`] claims.
 pub(super) fn decline(job: &Job, error: String) -> Outcome {
     match claim(job) {
         claim @ 1.. if claim.is_multiple_of(DECLINED_CLAIMS_MAX) => {

@@ -133,6 +133,7 @@ impl Engine {
         })
     }
 
+    /// Removes the containers that match `selector`.
     pub async fn remove(&self, selector: &Selector) -> Result<()> {
         let mut list = self.command(&["ps", "--all", "--format={{.Names}}"]);
         list.argv.extend(selector.labels.iter().map(|label| format!("--filter=label={label}")));
@@ -214,7 +215,8 @@ impl Engine {
         Ok(Commands { run, inspect: Some(inspect), remove: Some(self.remove_command(name)) })
     }
 
-    /// Finds out how the container ended. `state` is the output of [`Commands::inspect`].
+    /// Finds out how the container ended, after the engine's `run` command did not succeed.
+    /// `observed` is the outcome of that command, and `state` the output of [`Commands::inspect`].
     pub async fn exit(&self, job: &Job, image: &str, observed: &Outcome, state: &str) -> Exit {
         let state: Value = serde_json::from_str(state).unwrap_or_default();
         if matches!(state["Status"].as_str(), Some("exited" | "stopped")) {
@@ -226,11 +228,12 @@ impl Engine {
                 code => Exit::Failed(Cause::Other("the engine lost the job's output".into()), code),
             };
         }
-        // These are the codes of a `run` that could not start the container.
-        if !matches!(observed, Outcome::Exited(125..=127)) || state["Running"] == true {
+        let failed_to_start = matches!(observed, Outcome::Exited(125..=127));
+        if !failed_to_start || state["Running"] == true {
             return Exit::failed("the container was removed, or the engine stopped responding");
         }
-        // So only the engine has written to the job log. It may add a hint after its error.
+        // The container never started, so only the engine has written to the job log. It may add a
+        // hint after its error.
         let log = job.0.log.tail();
         let log = String::from_utf8_lossy(&log);
         let line = log.lines().rfind(|line| !line.is_empty() && !line.contains(" --help'"));

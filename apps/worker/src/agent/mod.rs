@@ -95,6 +95,7 @@ async fn serve() -> Result<ExitCode> {
     let runner = runner::ProcessRunner::new(flags, settings)?;
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
+    // The first signal stops the worker, and the second also releases its jobs.
     let signals = async {
         for stop in [Worker::stop, Worker::stop_and_release] {
             tokio::select! {

@@ -1,5 +1,6 @@
-//! The [`Runner`] for commands and containers. It starts a shim for each job, and sends the shim
-//! new deadlines as the lease changes.
+//! The [`Runner`] for commands and containers. It starts a [`shim`] for each job: a process that
+//! runs the job and stops it before its lease expires, even if the agent hangs. The runner sends
+//! the shim new deadlines as the lease changes.
 
 use std::collections::BTreeMap;
 use std::os::fd::OwnedFd;
@@ -42,6 +43,7 @@ impl Runner for ProcessRunner {
     }
 
     fn handlers(&self) -> Vec<String> {
+        // The empty name stands for jobs without a handler.
         vec![String::new()]
     }
 }
@@ -95,11 +97,7 @@ impl ProcessRunner {
             input: input.payload,
             ..Exec::default()
         };
-        let id: String =
-            job.details().job_id.chars().filter(char::is_ascii_alphanumeric).take(32).collect();
-        // `Engine::remove` reads the claim from this name.
-        let name =
-            format!("boomerang-{}-{}-{:08x}", id.to_lowercase(), claim(job), rand::random::<u32>());
+        let name = unique_name(job);
 
         let Some(image) = input.container else {
             let user = self.allowlist.resolve_user(&command.user, geteuid().as_raw())?;
@@ -118,7 +116,7 @@ impl ProcessRunner {
         }
         let containers = self.containers.as_ref().expect("the image is allowed");
         let selector = containers.claims_up_to(job);
-        // This also checks that the executor is usable.
+        // Remove the containers of the job's earlier attempts. This also tests the executor.
         tokio::select! {
             removed = Box::pin(containers.remove(&selector)) => if let Err(error) = removed {
                 return Ok(decline(job, error.to_string()));
@@ -273,6 +271,13 @@ impl ProcessRunner {
         };
         Ok((outcome, report.unwrap_or_default().container_state))
     }
+}
+
+/// Names the cgroup or container of one attempt. `Engine::remove` reads the claim number from it.
+fn unique_name(job: &Job) -> String {
+    let id: String =
+        job.details().job_id.chars().filter(char::is_ascii_alphanumeric).take(32).collect();
+    format!("boomerang-{}-{}-{:08x}", id.to_lowercase(), claim(job), rand::random::<u32>())
 }
 
 /// The outcome of a job that has neither a command nor a container.

@@ -2,6 +2,9 @@
 //! which carries one JSON message per line. The shim receives a [`ShimSpec`] followed by deadline
 //! updates, and sends an [`ExitReport`] once all of the job's processes have exited.
 //!
+//! The job gets SIGTERM at its `stop` deadline, and SIGKILL after the grace period or at its `kill`
+//! deadline, whichever comes first.
+//!
 //! The shim must never block, or it could miss a deadline. So while the job runs, it neither waits
 //! for the agent nor writes to the job's output.
 
@@ -89,6 +92,7 @@ pub(super) async fn main() -> Result<ExitCode> {
     let must_poll_orphans = remove.is_none() && !os::adopt_orphans()?;
     if now() < deadlines.stop {
         let command = run.spawn()?;
+        // Set once SIGTERM has been sent.
         let mut grace_end = None;
         let mut agent_connected = true;
         loop {
@@ -97,9 +101,9 @@ pub(super) async fn main() -> Result<ExitCode> {
             if !is_running {
                 break;
             }
-            if grace_end.is_none()
-                && (now() >= deadlines.stop || report.code.is_some() || !agent_connected)
-            {
+            // Once the command has exited, the processes that it left behind must stop too.
+            let must_stop = now() >= deadlines.stop || report.code.is_some() || !agent_connected;
+            if grace_end.is_none() && must_stop {
                 grace_end = Some(now().saturating_add(grace));
                 report.stopped = report.code.is_none();
                 if remove.is_some() {

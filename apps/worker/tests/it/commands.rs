@@ -7,7 +7,8 @@ use boomerang_wire::proto::{self, finish_job_request::Outcome};
 
 use crate::fixture::{Fixture, TIMEOUT, all_exit_within, command, shell};
 
-/// Three processes that ignore SIGTERM; one is an orphan in a session of its own.
+/// Three processes that ignore SIGTERM; one is an orphan in a session of its own. Each one's PID is
+/// printed.
 const IGNORES_SIGTERM: &str =
     "trap '' TERM; (setsid sh -c 'echo $$; exec sleep 99' &); sleep 99 & echo $!; echo $$; wait";
 
@@ -71,6 +72,7 @@ async fn command_gets_its_environment_and_output_is_logged() {
 async fn last_json_line_becomes_result() {
     let fixture = Fixture::new().await;
     let _agent = fixture.agent(&["--allow-shell"]);
+    // A line of 70,000 bytes exceeds the 64 KiB limit for a result.
     for (line, result, code) in [
         ("seq 50000; echo '[1]'; echo '[2]' >&2", "[1]", 0),
         ("echo '[1]'; echo '[info] done'", "[1]", 0),

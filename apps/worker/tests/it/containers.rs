@@ -1,5 +1,8 @@
 //! Tests of container jobs, using `fake_engine.sh` and (in manual tests) a real engine.
 //! `deploy/tests/test_kubernetes.py` tests the Kubernetes executor.
+//!
+//! The image's name tells the fake engine how to behave. It records its calls in files named
+//! `engine.*`. The *shim* is the process between the agent and the engine's `run` command.
 
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -173,6 +176,7 @@ async fn startup_removes_leftovers_but_not_containers_of_a_live_namesake() {
     let killed = start();
     fixture.submit(claimed("orphan", 1, "ours/a"));
     let shim = fixture.processes(1).await;
+    // Freeze the agent and kill its shim first, so that neither can remove the container.
     killed.signal(Signal::STOP);
     shim[0].signal(Signal::KILL);
     killed.kill().await;

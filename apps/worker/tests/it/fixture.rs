@@ -16,6 +16,7 @@ use tokio::sync::watch;
 pub struct NodeState {
     pending_job: Option<proto::Job>,
     lease_ms: u64,
+    /// If set, responses to job heartbeats tell the worker to cancel the job.
     pub cancel: bool,
     pub stale_lease: bool,
     /// If set, job heartbeats get no response.
@@ -160,6 +161,7 @@ impl Fixture {
         clear_boomerang_env(&mut command);
         command.args(["--poll-interval=20ms", "--heartbeat-interval=100ms", "--load-max=100"]);
         command.args(flags);
+        // Tests check that jobs do not inherit this.
         command.env("AGENTS_SECRET", "hidden");
         command.env("BOOMERANG_WORKER_STATE_DIR", self.dir.path().join("state"));
         command.env("BOOMERANG_WORKER_SERVER", &self.options.addresses[0]);

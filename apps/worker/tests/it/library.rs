@@ -60,6 +60,7 @@ async fn handlers_succeed_fail_panic_and_are_dropped() {
 
 #[tokio::test]
 async fn pending_report_frees_slot_unless_job_has_concurrency_key() {
+    // A worker with one slot holds at most two unreported jobs, or one if it has a key.
     for (concurrency_key, claimed) in [("", &["a", "b"][..]), ("key", &["a"])] {
         let fixture = Fixture::new().await;
         fixture.node.send_modify(|node| node.ignore_reports = true);
@@ -172,6 +173,7 @@ async fn progress_is_sent_early_and_failure_has_a_stack() {
 
 #[tokio::test]
 async fn handlers_are_registered_and_other_jobs_are_released() {
+    // A name of this size exceeds the server's limit, so the worker registers no handlers.
     let long_name = "x".repeat(16 << 10);
     for (name, registered) in [("echo", &["echo"][..]), (long_name.as_str(), &[])] {
         let fixture = Fixture::new().await;

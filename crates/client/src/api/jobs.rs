@@ -20,7 +20,8 @@ use crate::{Client, ClientError, Code, Invalid};
 #[derive(Clone)]
 struct PreparedJob {
     message: proto::NewJob,
-    /// Whether only the client's own retry can be reported as a duplicate.
+    /// The job has no key and a generated idempotency key. A duplicate can then only come from the
+    /// client's own retry, and is not reported to the caller.
     is_unique: bool,
 }
 
@@ -159,7 +160,8 @@ impl Client {
         let job_id = self.fetch_job(id.to_owned(), false, 0).await?.job_id;
         let client = self.clone();
         let wait = if follow { Duration::MAX } else { Duration::ZERO };
-        // The cursor is `CLAIM:OFFSET`.
+        // The cursor is `CLAIM:OFFSET`. Claim 0 means the latest in a request, and none in a
+        // response.
         Ok(Listing::new(format!("{}:0", claim.unwrap_or(0)), move |_, cursor| {
             let client = client.clone();
             let job_id = job_id.clone();

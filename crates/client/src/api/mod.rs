@@ -138,6 +138,7 @@ impl Client {
         let mut batch_bytes = 0;
         for item in items {
             let bytes = bytes_of(&item);
+            // Add the one-byte tag and the length prefix.
             let bytes = 1 + prost::length_delimiter_len(bytes) + bytes;
             batch_bytes += bytes;
             match batches.last_mut() {
@@ -189,7 +190,8 @@ where
 }
 
 /// Reads a job or run until it has finished or `timeout` has elapsed. `read` takes an ID and a
-/// long-poll time. `unfinished_id` replaces a key, which could pass to another item meanwhile.
+/// long-poll time. `unfinished_id` returns the item's ID, or `None` if it has finished. Later reads
+/// use that ID, because `id` may be a key, which could pass to another item.
 async fn wait_until_finished<T, F>(
     id: &str,
     timeout: Duration,

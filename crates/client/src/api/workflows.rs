@@ -62,7 +62,8 @@ impl Client {
     pub async fn create_run(&self, run: NewRun) -> Result<RunCreated> {
         let mut request = run.into_message()?;
         request.traceparent = self.traceparent();
-        // Whether only the client's own retry can be reported as a duplicate.
+        // With a generated idempotency key and no `key`, a duplicate can only come from the
+        // client's own retry. Do not report it to the caller.
         let is_unique =
             self.add_idempotency_key(&mut request.idempotency_key) && request.key.is_empty();
         let created = RunCreated::from(self.call_converted(request).await?);

@@ -72,6 +72,7 @@ pub(super) fn execution_of(response: &Payload) -> Execution {
         .map_or(Execution::NotExecuted(RejectReason::Permanent), |status| status.execution())
 }
 
+/// The result for the caller: an earlier unknown outcome, unless `response` shows an execution.
 pub(super) fn final_result(
     response: ResponseResult,
     unknown_outcome: Option<ResponseResult>,

@@ -45,15 +45,17 @@ impl Router {
         let is_repeatable = may_hedge(&sent.payload) || sent.unique_id.is_some();
         let mut hedges_left = if is_repeatable { HEDGES_MAX } else { 0 };
         let first_connection = connection.clone();
-        let mut others = FuturesUnordered::<oneshot::Receiver<TimedResponse>>::new();
+        let mut earlier_attempts = FuturesUnordered::<oneshot::Receiver<TimedResponse>>::new();
         let received = loop {
             let next = tokio::select! {
                 biased;
                 received = &mut sent.response => break received.unwrap_or_else(|_| closed()),
-                Some(Ok(received)) = others.next() => {
+                Some(Ok(received)) = earlier_attempts.next() => {
                     match received.0.as_ref().map_or(Execution::Unknown, execution_of) {
                         Execution::Executed => {
-                            others.push(mem::replace(&mut sent.response, oneshot::channel().1));
+                            // The latest attempt is left without a response, like an earlier one.
+                            let latest = mem::replace(&mut sent.response, oneshot::channel().1);
+                            earlier_attempts.push(latest);
                             break received;
                         }
                         Execution::Unknown if effect.is_write() => {
@@ -71,19 +73,20 @@ impl Router {
             if let Ok(copy) = next.send_with_id(sent.payload.clone(), sent.unique_id.clone(), None)
             {
                 hedges_left -= 1;
-                others.push(mem::replace(sent, copy).response);
+                earlier_attempts.push(mem::replace(sent, copy).response);
                 *connection = next;
             }
         };
-        if effect.is_write() && !others.is_empty() {
+        if effect.is_write() && !earlier_attempts.is_empty() {
             *unknown_outcome = Some(Err(first_connection.lost("the node is not responding")));
         }
         received
     }
 
     /// Waits until the node on `current` is unresponsive, and a copy may be sent on another
-    /// connection. The node may only be busy, so a copy costs a token unless the node seems gone.
-    /// If no copy is allowed, closes `current` once its node is gone, which ends the attempt.
+    /// connection. The node may only be busy, so a copy costs a token, unless it goes to a new
+    /// leader, or is the first copy and the node seems gone. If no copies are left, closes
+    /// `current` once its node is gone, which ends the attempt.
     async fn hedge_connection(
         self: &Arc<Self>,
         current: &Arc<Connection>,
@@ -95,11 +98,14 @@ impl Router {
         loop {
             current.wait_until_unresponsive().await;
             let map = self.cached_map().expect("the request was routed with a map");
+            // Whether a newer map shows other leaders for all shards. `None` if the map lacks this
+            // address, as with a load balancer.
             let is_replaced = map
                 .is_led_without(current.address())
                 .map(|is_replaced| is_replaced && map.fetched_at > started_at);
             let is_long_silent = current.is_silent(LONG_SILENCE);
-            let is_free = hedges_left == HEDGES_MAX && is_replaced.unwrap_or(is_long_silent);
+            let seems_gone = is_replaced.unwrap_or(is_long_silent);
+            let needs_no_token = hedges_left == HEDGES_MAX && seems_gone;
             if hedges_left == 0 && is_replaced == Some(true) && is_long_silent {
                 // A node that is busy with this very request still responds on a new connection.
                 let dialing = Box::pin(dial_address(current.address(), &self.options, false));
@@ -115,7 +121,7 @@ impl Router {
                     Route::Shard(shard) if !current.session().forwards => {
                         map.leader(shard).is_some_and(|leader| leader != current.address())
                     }
-                    _ => is_free || self.take_hedge_token(),
+                    _ => needs_no_token || self.take_hedge_token(),
                 };
             if may_copy
                 && let Ok(next) = self.connection(payload, deadline).await

@@ -68,7 +68,8 @@ const MAP_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Whether a request must keep its order among the caller's other requests.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Ordering {
-    /// A state change gets no request ID, because a node executes those with one concurrently.
+    /// It must. A state change then gets no [`UniqueRequestId`], because a node executes requests
+    /// that have one concurrently.
     Pipelined,
     Independent,
 }
@@ -164,6 +165,7 @@ impl Router {
             sequence = self.assign_sequence(&map, 1);
             task.origin = sequence.as_ref().map(|(origin, _)| origin.clone());
         }
+        // A unique ID lets the node recognize a resent request that is not idempotent by itself.
         let needs_id = matches!(*payload, Payload::PollQueuesRequest(_))
             || ordering == Ordering::Independent
                 && is_state_change(&payload)

@@ -87,11 +87,12 @@ impl Router {
         &self,
         deadline: Instant,
     ) -> Result<proto::GetShardMapResponse, ClientError> {
-        let mut expired_sessions = 0;
+        let mut has_renewed_session = false;
         let mut backoff = new_backoff();
         loop {
             let connection = self.seed.connection(deadline).await?;
             let session_number = connection.session_number();
+            // If the node stops responding, start over as soon as another one is connected.
             let replaced = async {
                 connection.wait_until_unresponsive().await;
                 self.seed.connection(deadline).await
@@ -110,17 +111,17 @@ impl Router {
                 }
                 response => response?,
             };
-            match (response, expired_sessions) {
+            match (response, has_renewed_session) {
                 (Payload::GetShardMapResponse(response), _)
                     if response.status == Status::Ok as i32 =>
                 {
                     return Ok(response);
                 }
-                (response, 0)
+                (response, false)
                     if execution_of(&response)
                         == Execution::NotExecuted(RejectReason::NoSession) =>
                 {
-                    expired_sessions += 1;
+                    has_renewed_session = true;
                     session::renew(&connection, &self.options, session_number).await?;
                 }
                 (response, _) => {

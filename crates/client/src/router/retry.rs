@@ -1,4 +1,7 @@
 //! Resends a request until it has a final result or its deadline has passed.
+//!
+//! An attempt has an *unknown outcome* if it may have been executed, for example because its
+//! response was lost. A later rejection must not hide that from the caller.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -72,8 +75,8 @@ impl Router {
                     if received_at < hedge_at {
                         self.record_prompt_response(sent_at);
                     }
-                    let is_known = sent.unique_id.is_some() && depends_on_state(&response);
-                    return (response, unknown_outcome.filter(|_| !is_known));
+                    let resolves_unknown = sent.unique_id.is_some() && depends_on_state(&response);
+                    return (response, unknown_outcome.filter(|_| !resolves_unknown));
                 }
                 // Once an attempt may have been executed, only a retry can reveal the outcome. The
                 // caller cannot retry safely, because it does not have the sequence number. So
@@ -99,7 +102,8 @@ impl Router {
                     redirected = true;
                 }
                 RetryDecision::Resend => {
-                    // A node that can send but not receive passes on each copy, and confirms none.
+                    // The node responded but could not confirm the write. It may be unable to
+                    // receive from its peers, and would then fail every resend too.
                     if response.is_ok() {
                         self.switch_node(received_at.min(sent_at + wait));
                     }

@@ -21,7 +21,8 @@ use crate::connection::{Connection, Sent};
 use crate::link::Link;
 use crate::{ClientError, Options};
 
-/// How long requests must find no leader before the first switch. An election takes less time.
+/// How long requests must find no leader before the client switches to another node. An election
+/// takes less time.
 const SWITCH_DELAY: Duration = Duration::from_millis(700);
 /// Backoff between switches to another node, because each one opens a session.
 const SWITCH_BACKOFF: JitteredBackoff =
@@ -103,6 +104,7 @@ impl Router {
                     Ok(Ok(connection)) => return Ok(connection),
                     Ok(Err(error)) if error.is_permanent() => return Err(error),
                     Ok(Err(error)) => last_error = Some(error),
+                    // The dial has timed out but not failed, so check again soon.
                     Err(_) => backoff = new_backoff(),
                 }
             } else {
@@ -186,6 +188,7 @@ impl Router {
     pub(super) fn switch_node(&self, since: Instant) {
         let now = Instant::now();
         let mut outage = self.outage.lock();
+        // An outage that no request has noticed for a while is over.
         outage.take_if(|outage| outage.seen_at + SWITCH_DELAY < now);
         let new = Outage { seen_at: now, switch_at: since + SWITCH_DELAY, backoff: SWITCH_BACKOFF };
         let outage = outage.get_or_insert(new);

@@ -1,5 +1,5 @@
 //! The shard map, which gives the shard that owns each slot (hash bucket) and the leader of each
-//! shard. It also picks the shard for new tasks that may go to any.
+//! shard. It also picks the shard for new tasks that are not tied to a slot.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -37,6 +37,7 @@ struct Leader {
 #[derive(Debug, Clone)]
 pub(crate) struct ShardMap {
     pub slots: Slots,
+    /// The version of `slots`.
     epoch: u64,
     /// The first slot that each shard owns, indexed by shard.
     first_slots: Vec<Option<Slot>>,
@@ -164,12 +165,14 @@ impl ShardMap {
         };
         let position = if tasks < LARGE_BATCH_TASKS {
             let nodes = self.addresses.len().max(1);
-            let shards =
+            let window_shards =
                 nodes.div_ceil(NODES_PER_WINDOW_SHARD) + in_flight / REQUESTS_PER_WINDOW_SHARD;
             // Hash the window number so that a client that creates tasks at regular intervals still
             // uses all shards.
             let first = usize::try_from(window.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32);
-            first.expect("the value fits in 32 bits").wrapping_add(counter % shards.min(nodes))
+            first
+                .expect("the value fits in 32 bits")
+                .wrapping_add(counter % window_shards.min(nodes))
         } else {
             counter
         };

@@ -1,4 +1,5 @@
-//! Routing and retries, against fake nodes.
+//! Routing and retries, against fake nodes. A [`FakeCluster`] returns the index of the node that
+//! responded in `scheduled_time_ms`.
 
 use std::time::Duration;
 
@@ -99,6 +100,7 @@ async fn overloaded_request_is_retried() {
         "the caller should get the rejection when overload retries are disabled"
     );
     assert_eq!(non_retrying.call(proto::Task::default()).await.unwrap().scheduled_time_ms, 2);
+    // The client waits for at most two seconds.
     let long_delay = client(usize::MAX, 2_001, |_| {}).await;
     assert_eq!(
         rejection_status(long_delay).await,

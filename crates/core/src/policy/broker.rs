@@ -1,4 +1,7 @@
 //! The URL, credentials and TLS settings of a destination that is a message broker.
+//!
+//! The URL fixes the servers and the topic. A callback that uses the destination can add a path,
+//! which becomes the message's [key](BrokerOptions::key). *Sealed* means encrypted for storage.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -99,7 +102,7 @@ impl FromStr for BrokerUrl {
     fn from_str(text: &str) -> Result<Self, Invalid> {
         let (scheme, rest) = text.split_once("://").unwrap_or_default();
         let Some(&(_, protocol, uses_tls, default_port)) =
-            SCHEMES.iter().find(|known| known.0 == scheme)
+            SCHEMES.iter().find(|(name, ..)| *name == scheme)
         else {
             return Err(invalid_url("is not the URL of a broker"));
         };
@@ -182,7 +185,7 @@ impl BrokerUrl {
     /// The protocol that the scheme of `url` selects, or `None` if it is not a broker's.
     pub fn protocol_of(url: &str) -> Option<Protocol> {
         let (scheme, _) = url.split_once("://")?;
-        SCHEMES.iter().find(|known| known.0 == scheme).map(|known| known.1)
+        SCHEMES.iter().find(|(name, ..)| *name == scheme).map(|(_, protocol, ..)| *protocol)
     }
 
     fn set_parameter(&mut self, name: &str, value: String) -> Result<(), Invalid> {
@@ -250,10 +253,10 @@ impl BrokerUrl {
     /// of [`BrokerOptions::validate`], because a request can omit the stored credentials.
     pub fn check_oauth(&self, credentials: &BrokerCredentials) -> Result<(), Invalid> {
         let uses_oauth = credentials.mechanism == SaslMechanism::OauthBearer;
-        let has_client = uses_oauth && credentials.password.is_some();
-        let error = if has_client && self.token_url.is_none() {
+        let has_oauth_client = uses_oauth && credentials.password.is_some();
+        let error = if has_oauth_client && self.token_url.is_none() {
             "oauthbearer with a username and password needs ?token_url=URL"
-        } else if self.token_url.is_some() && !has_client {
+        } else if self.token_url.is_some() && !has_oauth_client {
             "token_url needs the mechanism oauthbearer, with the OAuth client's ID and secret as \
              credentials.username and credentials.password"
         } else if !self.extensions.is_empty() && !uses_oauth {
@@ -543,6 +546,7 @@ mod tests {
         Callback::new(BrokerUrl::protocol_of(url).unwrap(), url).unwrap()
     }
 
+    /// A task's callback that refers to a destination, followed by `path`.
     fn reference(path: &str) -> Callback {
         Callback::new(Protocol::Destination, &format!("orders{path}")).unwrap()
     }

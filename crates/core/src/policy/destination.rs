@@ -1,4 +1,5 @@
-//! Named destinations: endpoints that callbacks refer to by name.
+//! Named destinations: endpoints that callbacks refer to by name. This module validates such a
+//! reference, and combines it with the stored destination into the callback for one attempt.
 
 use serde::{Deserialize, Serialize};
 
@@ -62,8 +63,8 @@ impl Callback {
     /// reference can override the method and timeout, and add a path and headers.
     pub fn resolve(&self, base: &Callback) -> Result<Callback, Invalid> {
         let (name, suffix) = split_endpoint(self.endpoint.as_str());
-        let own = &self.options;
-        let timeout_ms = own.timeout_ms.or(base.options.timeout_ms);
+        let overrides = &self.options;
+        let timeout_ms = overrides.timeout_ms.or(base.options.timeout_ms);
         let mut resolved = base.clone();
         resolved.options.timeout_ms = timeout_ms;
         if base.protocol.is_broker() {
@@ -73,18 +74,18 @@ impl Callback {
                     base.protocol
                 ))
             };
-            if own.method.is_some() {
+            if overrides.method.is_some() {
                 return Err(invalid("method cannot be set".to_owned()));
             }
-            check_headers(base.protocol, &own.headers)
+            check_headers(base.protocol, &overrides.headers)
                 .map_err(|error| invalid(format!("headers: {}", error.reason)))?;
             let key = base.endpoint.as_str().parse::<BrokerUrl>()?.key_of(suffix);
             resolved.options.broker.get_or_insert_default().key = key.map_err(invalid)?;
-            resolved.options.headers = base.options.headers.with_additions(&own.headers);
+            resolved.options.headers = base.options.headers.with_additions(&overrides.headers);
             return Ok(resolved);
         }
         if base.protocol != Protocol::Http {
-            if !suffix.is_empty() || own.method.is_some() || !own.headers.is_empty() {
+            if !suffix.is_empty() || overrides.method.is_some() || !overrides.headers.is_empty() {
                 return Err(Invalid::without_field(format!(
                     "destination '{name}' uses {}, so path, method and headers cannot be set",
                     base.protocol
@@ -103,8 +104,8 @@ impl Callback {
         let base_url = if path.is_empty() { base_url } else { base_url.trim_end_matches('/') };
         let url = format!("{base_url}{path}{base_query}{query}");
         let options = CallbackOptions {
-            method: own.method.or(base.options.method),
-            headers: base.options.headers.with_additions(&own.headers),
+            method: overrides.method.or(base.options.method),
+            headers: base.options.headers.with_additions(&overrides.headers),
             ..resolved.options
         };
         Ok(Callback { options, ..Callback::new(Protocol::Http, &url)? })
@@ -114,7 +115,8 @@ impl Callback {
     pub fn from_dead_letter(stored: &str) -> Option<Self> {
         let url = Self::dead_letter_url(stored);
         let mut callback = Self::from_url(url)?.ok()?;
-        if url.len() < stored.len() {
+        let has_administrator_suffix = url.len() < stored.len();
+        if has_administrator_suffix {
             callback.set_destination_user(&DestinationUser::Administrator);
         }
         Some(callback)
@@ -153,7 +155,8 @@ pub(crate) fn check_endpoint(endpoint: &str) -> Result<(), Invalid> {
         return reject("must not contain '//'");
     }
     let has_invalid_escape = path.split('%').skip(1).any(|rest| !starts_with_hex_pair(rest));
-    // A proxy and the server behind it may each decode the path.
+    // A proxy and the server behind it may each decode the path. Reject a path that would still
+    // change after `ENCODINGS_MAX` decodings.
     let decoded = (0..ENCODINGS_MAX).try_fold(path.to_owned(), |path, _| percent_decode(&path));
     let decoded = decoded.filter(|decoded| percent_decode(decoded).as_ref() == Some(decoded));
     let Some(decoded) = decoded.filter(|_| !has_invalid_escape) else {

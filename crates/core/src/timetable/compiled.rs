@@ -1,4 +1,5 @@
-//! Queries on a timetable whose time zone and exclusions have been resolved.
+//! Compiles a timetable, which resolves its time zone and exclusions, and answers queries about its
+//! due times. The *spread* is a pseudorandom delay that is added to each due time.
 
 use std::sync::Arc;
 
@@ -282,6 +283,7 @@ impl CompiledTimetable {
         let mut search = self.search(steps_for(count));
         let mut times: Vec<_> =
             search.due_times(after_ms, LAST_MS).take(count).map(|due_ms| (due_ms, None)).collect();
+        // List excluded times up to the last due time, or to the end if fewer were found.
         let until_ms =
             times.last().filter(|_| times.len() == count).map_or(LAST_MS, |(due_ms, _)| *due_ms);
         let mut candidates = Search::new(&self.rules, &NO_EXCLUSIONS, steps_for(count));
@@ -297,8 +299,9 @@ impl CompiledTimetable {
         let mut offset = self.zone().offset(second_of(after_ms));
         let to_entry = |(due_ms, excluded_by)| {
             let second = second_of(due_ms);
-            let period = search.period_at(second_of(due_ms));
+            let period = search.period_at(second);
             let offset_before = std::mem::replace(&mut offset, period.offset);
+            // A local time is the first of two if the next period starts at or before it.
             let dst = if search.is_shifted(due_ms) {
                 Some(Dst::Shifted)
             } else if second < period.repeats_until() {

@@ -109,7 +109,8 @@ impl<'a> LocalTimes<'a> {
         {
             let in_hour = only_if(has(pattern.hours, hour), pattern.minutes);
             let covers_minutes = any_seconds & !pattern.seconds == 0;
-            hours &= !only_if(covers_minutes && any_minutes & !pattern.minutes == 0, pattern.hours);
+            let covers_hours = covers_minutes && any_minutes & !pattern.minutes == 0;
+            hours &= !only_if(covers_hours, pattern.hours);
             minutes &= !only_if(covers_minutes, in_hour);
             seconds &= !only_if(has(in_hour, minute), pattern.seconds);
         }

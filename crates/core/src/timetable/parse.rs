@@ -1,4 +1,7 @@
 //! The cron expression parser. `docs/reference/schedules.md` describes the syntax.
+//!
+//! Each field becomes a bit set of its values. A *hashed* item (`H`, `H(1-5)`, `1~5`) stands for
+//! one value of its range, which `seed` selects.
 
 use super::calendar::{LAST_MS, Month};
 use super::hash::pick;
@@ -7,6 +10,8 @@ use crate::Invalid;
 use crate::time_format::parse_duration;
 
 const LINE_BYTES_MAX: usize = 512;
+/// The day of week after Saturday, which means the same as 0.
+const TRAILING_SUNDAY: u32 = 7;
 
 pub(super) const MONTHS: [&str; 12] = [
     "January",
@@ -131,6 +136,7 @@ fn pattern(
     Ok(pattern)
 }
 
+/// `L` is the month's last day, `L-3` three days before it, `15W` the workday nearest to the 15th.
 fn add_day(pattern: &mut Pattern, item: &str, seed: u64) -> Result<(), String> {
     if item == "L" {
         pattern.days_before_last |= 1;
@@ -146,8 +152,10 @@ fn add_day(pattern: &mut Pattern, item: &str, seed: u64) -> Result<(), String> {
     Ok(())
 }
 
+/// `5L` is the month's last Friday, and `5#2` its second.
 fn add_weekday(pattern: &mut Pattern, item: &str, seed: u64) -> Result<(), String> {
-    let set = |item| WEEKDAY.item(item, seed).map(|set| (set | (set >> 7)) & ALL_WEEKDAYS);
+    let set =
+        |item| WEEKDAY.item(item, seed).map(|set| (set | (set >> TRAILING_SUNDAY)) & ALL_WEEKDAYS);
     let single = |text| WEEKDAY.value(text).map(|weekday| 1 << (weekday % 7));
     if item == "L" {
         pattern.weekdays |= set("SAT")?;
@@ -233,7 +241,7 @@ impl Field {
     fn range_end(&self, first: u32, text: &str) -> Result<u32, String> {
         match self.value(text)? {
             last if last >= first => Ok(last),
-            0 if self.index == WEEKDAY.index => Ok(7),
+            0 if self.index == WEEKDAY.index => Ok(TRAILING_SUNDAY),
             last => Err(format!(
                 "{} range is reversed ({first} to {last}); split it into two ranges",
                 self.name
@@ -246,12 +254,11 @@ impl Field {
             |name: &&str| name.eq_ignore_ascii_case(text) || name[..3].eq_ignore_ascii_case(text);
         match self.names.iter().position(is_named) {
             Some(position) => Ok(self.min + position as u32),
-            // Sunday is also 7.
             None => number(
                 self.name,
                 text,
                 self.min,
-                if self.index == WEEKDAY.index { 7 } else { self.max },
+                if self.index == WEEKDAY.index { TRAILING_SUNDAY } else { self.max },
             ),
         }
     }

@@ -4,6 +4,7 @@ use super::calendar::Month;
 
 pub(super) const ALL_60: u64 = (1 << 60) - 1;
 pub(super) const ALL_HOURS: u64 = (1 << 24) - 1;
+// Days and months start at 1, so these two sets lack bit 0.
 pub(super) const ALL_DAYS: u64 = (1 << 32) - 2;
 pub(super) const ALL_MONTHS: u64 = (1 << 13) - 2;
 pub(super) const ALL_WEEKDAYS: u64 = (1 << 7) - 1;
@@ -81,24 +82,26 @@ impl Pattern {
         if !has(self.months, month.number) {
             return 0;
         }
-        let first = 1 << 1;
-        let last = 1u64 << month.days;
-        let all_days = (last << 1) - first;
-        // The multiplication repeats the 7-bit weekday set for six weeks.
+        let first_day = 1 << 1;
+        let last_day = 1u64 << month.days;
+        let all_days = (last_day << 1) - first_day;
+        // The days that fall on `weekdays`. The multiplication repeats the 7-bit set for six weeks,
+        // and the shifts align it with the 1st.
         let days_on = |weekdays: u64| ((weekdays * 0x8_1020_4081) >> month.first_weekday) << 1;
 
         let workday_targets =
-            (self.workdays_near & all_days) | if self.last_workday { last } else { 0 };
+            (self.workdays_near & all_days) | if self.last_workday { last_day } else { 0 };
         // A target on a Saturday moves to Friday, and one on a Sunday moves to Monday. If that
         // would leave the month, it moves two days in the other direction.
         let saturdays = workday_targets & days_on(1 << 6);
         let sundays = workday_targets & days_on(1);
-        let fridays = ((saturdays & !first) >> 1) | ((sundays & last) >> 2);
-        let mondays = ((sundays & !last) << 1) | ((saturdays & first) << 2);
+        let fridays = ((saturdays & !first_day) >> 1) | ((sundays & last_day) >> 2);
+        let mondays = ((sundays & !last_day) << 1) | ((saturdays & first_day) << 2);
         let from_end = self.days_before_last.reverse_bits() >> (63 - month.days);
         let by_number =
             self.days | from_end | (workday_targets & !saturdays & !sundays) | fridays | mondays;
 
+        // Shifted left by n, `ALL_WEEKDAYS` selects the seven days that start on day n.
         let mut by_weekday = days_on(self.weekdays)
             | (days_on(self.last_weekdays) & (ALL_WEEKDAYS << (month.days - 6)));
         for (week, weekdays) in self.nth_weekdays.iter().enumerate() {

@@ -4,6 +4,8 @@
 //! A step is roughly the cost of matching one pattern once. Each `skip_*` method returns its
 //! argument if that time matches, and otherwise a later time to try next, without passing over any
 //! match. A search therefore always makes progress and can stop at any point.
+//!
+//! A `second` is a UTC time and a `local_time` is a wall-clock time, both in seconds since 1970.
 
 use std::collections::BTreeMap;
 use std::slice;
@@ -41,7 +43,16 @@ pub(super) struct Rules {
 }
 
 impl Rules {
-    /// Splits the patterns into those with fixed times and those with wildcards or steps.
+    /// The patterns with fixed times of day.
+    fn fixed_patterns(&self) -> &[Pattern] {
+        self.split_patterns().0
+    }
+
+    /// The patterns with wildcards or steps.
+    fn interval_patterns(&self) -> &[Pattern] {
+        self.split_patterns().1
+    }
+
     fn split_patterns(&self) -> (&[Pattern], &[Pattern]) {
         self.patterns.split_at(self.patterns.partition_point(|pattern| !pattern.is_interval))
     }
@@ -192,7 +203,7 @@ impl<'a> Search<'a> {
         let done_until = self.except.last_wall_time.map_or(0, |wall| wall + 1 - period.offset);
         let repeats_until = period.repeats_until().max(done_until);
         if second < repeats_until && self.rules.dst_overlap == DstOverlap::First {
-            (self.except.applied_to(self.rules.split_patterns().1), repeats_until.min(period.end))
+            (self.except.applied_to(self.rules.interval_patterns()), repeats_until.min(period.end))
         } else {
             (self.except.applied_to(&self.rules.patterns), period.end)
         }
@@ -239,14 +250,14 @@ impl<'a> Search<'a> {
         if at_ms != ms_of(start) || jump > SHIFTED_GAP_MAX || self.rules.dst_gap == DstGap::Skip {
             return false;
         }
-        let times = LocalTimes::new(self.rules.split_patterns().0);
-        let mut time = start + offset - jump;
+        let times = LocalTimes::new(self.rules.fixed_patterns());
+        let mut local_time = start + offset - jump;
         // There are no exclusions here, so this takes only a few skips.
-        while time < start + offset {
+        while local_time < start + offset {
             self.steps_left -= times.cost();
-            match times.skip(time) {
-                next if next == time => return true,
-                next => time = next,
+            match times.skip(local_time) {
+                next if next == local_time => return true,
+                next => local_time = next,
             }
         }
         false
@@ -258,6 +269,7 @@ impl<'a> Search<'a> {
             let is_match = (schedule.rules.start_ms..=schedule.rules.end_ms).contains(&at_ms)
                 && (schedule.skip_absolute(at_ms) == at_ms
                     || schedule.skip_by_pattern(at_ms) == at_ms);
+            // The inner search starts at 0 steps, so this charges its cost to this search.
             self.steps_left += std::mem::take(&mut schedule.steps_left);
             is_match
         })?;
@@ -266,10 +278,11 @@ impl<'a> Search<'a> {
 
     /// The kind and name of the first exclusion that matches `at_ms`.
     pub fn excluded_by(&mut self, at_ms: InstantMs) -> Option<String> {
-        let time = second_of(at_ms) + self.period_at(second_of(at_ms)).offset;
-        let matches = |pattern| LocalTimes::new(slice::from_ref(pattern)).skip(time) == time;
+        let local_time = second_of(at_ms) + self.period_at(second_of(at_ms)).offset;
+        let matches =
+            |pattern| LocalTimes::new(slice::from_ref(pattern)).skip(local_time) == local_time;
         if let Some((name, _)) =
-            self.except.dates.iter().find(|(_, dates)| dates.contains(time.div_euclid(DAY)))
+            self.except.dates.iter().find(|(_, dates)| dates.contains(local_time.div_euclid(DAY)))
         {
             Some(format!("dates:{name}"))
         } else if let Some(position) = self.except.patterns.iter().position(matches) {
@@ -289,13 +302,14 @@ impl<'a> Search<'a> {
         let rules = self.rules;
         let second = second_of(due_ms);
         let (times, end) = self.times_at(second);
-        let time = second + self.period_at(second).offset;
-        let midnight = second - time.rem_euclid(DAY);
-        let (day_matches, _) = times.day(time.div_euclid(DAY));
+        let local_time = second + self.period_at(second).offset;
+        let midnight = second - local_time.rem_euclid(DAY);
+        let (day_matches, _) = times.day(local_time.div_euclid(DAY));
         self.steps_left -= times.cost();
         let until_ms = until_ms.min(rules.end_ms);
         let day_end_ms = until_ms.min(ms_of(end.min(midnight + DAY)) - 1);
 
+        // A single interval, without cron patterns or exclusions that day, is counted by division.
         if let ([], &[(interval_ms, phase_ms)], 0) =
             (&rules.patterns[..], &rules.intervals[..], day_matches.except)
         {
@@ -307,6 +321,7 @@ impl<'a> Search<'a> {
         if rules.patterns.is_empty() {
             return (0, due_ms);
         }
+        // Count the patterns' matches until the day ends or the next absolute time comes.
         let last_ms = day_end_ms.min(rules.next_absolute(due_ms + 1) - 1);
         let from = second + 1 - midnight;
         let to = second_of(last_ms) + 1 - midnight;

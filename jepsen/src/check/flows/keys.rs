@@ -3,6 +3,10 @@
 //!
 //! Each registration has its own token, so a delivery shows which content it carries. The tasks
 //! never run out of attempts: each ends by an accepted attempt or by a cancellation.
+//!
+//! A *put* is a registration with a key. A put that replaces the key's holder either changes that
+//! task's content *in place*, or creates a *follower*: a new task that must wait until its
+//! *predecessor*, the old holder, has finished. An attempt was accepted if it has an `output`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -63,6 +67,7 @@ impl KeyHistory<'_> {
             })
     }
 
+    /// Describes what is wrong with the attempt that arrived at event `index`, if anything.
     fn check_arrival(&self, index: u64, attempt: &Attempt) -> Option<&'static str> {
         let Some(put) = self
             .requests
@@ -91,15 +96,18 @@ impl KeyHistory<'_> {
         })
     }
 
+    /// Describes what is wrong with a put's response, or that its content was never delivered.
     fn check_put(&self, put: &Request<'_>, token: Token) -> Option<&'static str> {
         let others = || self.requests.iter().filter(move |other| other.called != put.called);
         let mut earlier = others().filter(|other| other.called < put.ended);
         let is_justified = match put.result? {
+            // The key was free, so every task that was stored before the call may have ended.
             WorkflowCallResult::Made { .. } => earlier.all(|other| {
                 other.ended > put.called
                     || other.stored_in().is_none_or(|task| self.may_have_ended(task, put.ended))
             }),
             WorkflowCallResult::Kept { id } => earlier.any(|other| other.may_store_in(id)),
+            // A replacement or a conflict needs some holder.
             _ => earlier.any(|other| other.is_unknown_put() || other.stored_in().is_some()),
         };
         if !is_justified {

@@ -1,4 +1,4 @@
-//! Checks that no job run starts after the job's expiry, and that a job fails with the class
+//! Checks that no attempt starts after its job's expiry, and that a job fails with the class
 //! `expired` only after it. The `jobs` checker reports a job that fails for no valid reason.
 //!
 //! The expiry follows from the request, and the other times are stored ones. The state machine

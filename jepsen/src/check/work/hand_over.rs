@@ -13,7 +13,7 @@ use crate::history::work::{JobCall, JobCallResult, JobView, State};
 use crate::history::{EventType, FinalState, History};
 
 /// The last observed state of a job that a task submitted.
-struct JobCreated<'h> {
+struct SubmittedJob<'h> {
     view: &'h JobView,
     index: u64,
 }
@@ -24,6 +24,7 @@ pub(super) fn check(history: &History, _: &Limits) -> Verdict {
         "hand_over",
         "No occurrence is lost or duplicated when a task submits it to a queue",
     );
+    // By token: the request that may have created the task, and its number of occurrences.
     let tasks: BTreeMap<_, _> = observed
         .operations
         .iter()
@@ -34,7 +35,7 @@ pub(super) fn check(history: &History, _: &Limits) -> Verdict {
             _ => None,
         })
         .collect();
-    let mut jobs_by_occurrence: BTreeMap<_, Vec<JobCreated<'_>>> = BTreeMap::new();
+    let mut jobs_by_occurrence: BTreeMap<_, Vec<SubmittedJob<'_>>> = BTreeMap::new();
     for &(op, view) in observed.jobs.values().filter_map(|job| job.views.last()) {
         let Some(origin) = &view.origin else { continue };
         match view
@@ -42,7 +43,7 @@ pub(super) fn check(history: &History, _: &Limits) -> Verdict {
             .filter(|token| tasks.get(token).is_some_and(|(_, count)| origin.occurrence < *count))
         {
             Some(token) => {
-                let job = JobCreated { view, index: op.index };
+                let job = SubmittedJob { view, index: op.index };
                 jobs_by_occurrence.entry((token, origin.occurrence)).or_default().push(job);
             }
             None => findings.add(

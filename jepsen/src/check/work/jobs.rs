@@ -21,16 +21,13 @@ pub(super) fn check(history: &History, limits: &Limits) -> Verdict {
     let clocks = ClockSkew::from_history(history);
     let mut findings =
         Findings::new("jobs", "No acknowledged job is lost, duplicated or leased early");
-    let listed_ids: BTreeSet<&str> = observed
-        .final_list
-        .iter()
-        .flat_map(|final_list| final_list.1)
-        .map(String::as_str)
-        .collect();
+    let listed_ids: BTreeSet<&str> =
+        observed.final_list.iter().flat_map(|&(_, ids)| ids).map(String::as_str).collect();
     let mut acknowledged = 0;
     let mut accounted = 0;
     let mut duplicates = 0;
     for (id, job) in &observed.jobs {
+        // The earliest time for the next lease. Each finish that schedules a retry moves it on.
         let mut due_ms = job.creation().map_or(0, |creation| match creation.requested_due {
             Due::At(requested_ms) => requested_ms.max(creation.due_ms),
             Due::In(_) => creation.due_ms,

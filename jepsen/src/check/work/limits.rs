@@ -1,6 +1,6 @@
 //! Checks a queue's `rate_limit_per_key` and `concurrency`.
 //!
-//! The checker uses the stored times of job runs, including those whose poll response was lost. The
+//! The checker uses the stored times of attempts, including those whose poll response was lost. The
 //! state machine enforces the limits by the same clock, so there is no tolerance for skew.
 
 use super::observed::{Job, JobIndex};
@@ -29,7 +29,8 @@ pub(super) fn check(history: &History, _: &Limits) -> Verdict {
     findings.verdict(vec![("contended", contended), ("at_concurrency", at_concurrency)])
 }
 
-/// Returns the number of claims whose job was due early enough to exceed the limit.
+/// Returns the number of claims (starts of attempts) whose job was due early enough to exceed the
+/// limit.
 fn check_rate(queue: &Queue, key: &str, jobs: &[&Job<'_>], findings: &mut Findings) -> u64 {
     let mut claims = Vec::new();
     for job in jobs {
@@ -56,7 +57,7 @@ fn check_rate(queue: &Queue, key: &str, jobs: &[&Job<'_>], findings: &mut Findin
     contended
 }
 
-/// Returns the number of claims that reached the limit. Ignores job runs whose end is unknown.
+/// Returns the number of claims that reached the limit. Ignores attempts whose end is unknown.
 fn check_concurrency(queue: &Queue, jobs: &[&Job<'_>], findings: &mut Findings) -> u64 {
     let mut runs: Vec<_> = jobs.iter().flat_map(|job| job.runs()).collect();
     runs.sort_by_key(|(_, run)| run.started_ms);

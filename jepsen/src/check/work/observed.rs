@@ -1,4 +1,6 @@
 //! Groups the submissions, leases and reads of a history by job, for use by the checkers.
+//!
+//! A *job run* ([`JobRun`]) is one attempt of a job, and so corresponds to one lease.
 
 use std::collections::BTreeMap;
 
@@ -84,7 +86,7 @@ pub(super) struct Submission<'h> {
 /// it. Both lists are in call order.
 pub(super) struct HeldLease<'h> {
     pub poll: JobOperation<'h>,
-    /// The job run number, starting at 1.
+    /// The attempt number, starting at 1.
     pub run: u32,
     pub lease: Fence,
     /// The latest expiry granted to the worker, by the worker's clock.
@@ -126,13 +128,15 @@ impl<'h> Job<'h> {
         self.views.last().map(|(op, view)| (op.index, *view))
     }
 
-    /// The job runs that any poll or read returned, oldest first, each with its event index.
+    /// The job runs that any poll or read returned, each with its event index. Oldest first, unlike
+    /// [`JobView::runs`].
     pub fn runs(&self) -> Vec<(u64, &'h JobRun)> {
         let mut runs = BTreeMap::new();
         for &(op, view) in &self.views {
             for run in &view.runs {
                 let known = runs.entry(run.number).or_insert((op.index, run));
-                if run.ended_ms > 0 {
+                let has_ended = run.ended_ms > 0;
+                if has_ended {
                     *known = (op.index, run);
                 }
             }
@@ -145,20 +149,25 @@ impl<'h> Job<'h> {
         self.leases.iter().flat_map(|held| &held.finishes).find(|finish| finish.ends_job())
     }
 
-    /// The outcomes that the worker reported for the last job run in `view`. Excludes reports that
-    /// the cluster definitely rejected.
+    /// The outcomes that the worker reported for the latest job run in `view`. Excludes reports
+    /// that the cluster definitely rejected.
     pub fn reported_outcomes(&self, view: &JobView) -> Vec<&'h Outcome> {
-        let last_lease = view.runs.first().map(|run| run.lease);
+        let latest_lease = latest_run(view).map(|run| run.lease);
         let finishes = self
             .leases
             .iter()
-            .filter(|held| Some(held.lease) == last_lease)
+            .filter(|held| Some(held.lease) == latest_lease)
             .flat_map(|held| &held.finishes);
         finishes
             .filter(|finish| !finish.failed && !finish.is_stale())
             .filter_map(JobOperation::outcome)
             .collect()
     }
+}
+
+/// A view lists its job runs newest first.
+fn latest_run(view: &JobView) -> Option<&JobRun> {
+    view.runs.first()
 }
 
 #[derive(Default)]
@@ -187,7 +196,7 @@ impl<'h> JobIndex<'h> {
 
     fn add(&mut self, op: JobOperation<'h>) {
         self.operations.push(op);
-        let end_us =
+        let expiry_us =
             |valid_for_ms: u64| op.called_us.saturating_add(valid_for_ms.saturating_mul(1000));
         match (op.call, op.result) {
             (JobCall::PutQueue(queue), _) => {
@@ -217,9 +226,9 @@ impl<'h> JobIndex<'h> {
                     job.views.push((op, &lease.job));
                     job.leases.push(HeldLease {
                         poll: op,
-                        run: lease.job.runs.first().map_or(0, |run| run.number),
+                        run: latest_run(&lease.job).map_or(0, |run| run.number),
                         lease: lease.lease,
-                        expires_us: end_us(lease.valid_for_ms),
+                        expires_us: expiry_us(lease.valid_for_ms),
                         heartbeats: Vec::new(),
                         finishes: Vec::new(),
                     });
@@ -231,7 +240,7 @@ impl<'h> JobIndex<'h> {
                     return;
                 };
                 if let Some(JobCallResult::Extended { valid_for_ms }) = result {
-                    held.expires_us = held.expires_us.max(end_us(*valid_for_ms));
+                    held.expires_us = held.expires_us.max(expiry_us(*valid_for_ms));
                 }
                 if op.outcome().is_some() {
                     held.finishes.push(op)

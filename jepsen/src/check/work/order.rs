@@ -2,10 +2,10 @@
 //! order of due time, then of submission.
 //!
 //! Poll responses can be reordered or lost, so they do not show the order in which jobs were
-//! leased. The checker instead compares the lease tokens of the jobs' first runs, which both polls
-//! and reads return. Lease tokens from one queue partition are comparable: the partition is stored
-//! in one slot, and a slot's tokens keep increasing even when the slot migrates to another shard.
-//! Jobs that are leased together share a lease token.
+//! leased. The checker instead compares the lease tokens of the jobs' first attempts, which both
+//! polls and reads return. Lease tokens from one queue partition are comparable: the partition is
+//! stored in one slot, and a slot's tokens keep increasing even when the slot migrates to another
+//! shard. Jobs that are leased together share a lease token.
 //!
 //! A job that is due earlier must be leased first only if it definitely existed when the other job
 //! was leased.
@@ -49,7 +49,8 @@ pub(super) fn check(history: &History, _: &Limits) -> Verdict {
         "order",
         "Jobs with the same partition, priority and concurrency key are leased in order",
     );
-    let mut flows: BTreeMap<_, Vec<Claim<'_>>> = BTreeMap::new();
+    // Order is guaranteed only within each of these groups.
+    let mut groups: BTreeMap<_, Vec<Claim<'_>>> = BTreeMap::new();
     for (id, job) in &observed.jobs {
         let first_run = job.views.iter().find_map(|(op, view)| {
             view.runs
@@ -66,13 +67,13 @@ pub(super) fn check(history: &History, _: &Limits) -> Verdict {
             _ => None,
         };
         let poll = job.leases.iter().find(|held| held.run == 1).map(|held| held.poll);
-        flows
+        groups
             .entry((submission.queue, partition, submission.priority, key))
             .or_default()
             .push(Claim { id, submission, lease, poll, token_event });
     }
     let mut pairs = 0;
-    for claims in flows.values_mut() {
+    for claims in groups.values_mut() {
         claims.sort_by_key(|claim| (claim.submission.due_ms, claim.submission.op.index));
         pairs += claims
             .windows(2)

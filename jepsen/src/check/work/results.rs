@@ -20,6 +20,7 @@ pub(super) fn check(history: &History, _: &Limits) -> Verdict {
     let mut after_election = 0;
     for (id, job) in &observed.jobs {
         for (read, view) in &job.views {
+            // `view.runs` lists the job's attempts, newest first.
             let read_outcome = match view.state {
                 State::Succeeded => Some(Outcome::Complete(
                     view.runs.first().map(|run| run.result.clone()).unwrap_or_default(),

@@ -22,6 +22,7 @@ pub(super) fn check(history: &History, _: &Limits) -> Verdict {
     let mut heartbeats = 0;
     for (id, job) in &observed.jobs {
         for (old_lease, new_lease) in job.leases.iter().zip(job.leases.iter().skip(1)) {
+            // If so, no earlier call can have taken effect, and the exception does not apply.
             let all_finishes_late = old_lease
                 .finishes
                 .iter()

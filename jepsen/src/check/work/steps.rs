@@ -65,6 +65,7 @@ pub(super) fn check_steps(history: &History, _: &Limits) -> Verdict {
         "job_steps",
         "An acknowledged step of a job never runs again, and its result never changes",
     );
+    // By job and step: the event and lease of its acknowledgement, and its first final result.
     let mut acknowledged: BTreeMap<(&str, Step), (u64, Fence)> = BTreeMap::new();
     let mut ended: BTreeMap<(&str, Step), (u64, &StepView)> = BTreeMap::new();
     let mut replayed = 0;
@@ -120,7 +121,8 @@ pub(super) fn check_signals(history: &History, _: &Limits) -> Verdict {
             acknowledged.entry((job.as_str(), *number)).or_insert(index);
         }
     }
-    // A client sends each signal only after the previous one was acknowledged.
+    // A client sends each signal only after the previous one was acknowledged, so signal `n` must
+    // end wait `n`. A signal's payload is its number.
     for (&(id, number), &index) in &acknowledged {
         let payload = number.to_string();
         let steps = jobs.get(id).map(|job| job.steps.as_slice()).unwrap_or_default();

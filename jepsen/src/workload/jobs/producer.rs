@@ -28,7 +28,7 @@ const BURST: usize = 3;
 const KEYS: u32 = 2;
 /// Number of kinds of iteration in [`Producer::requests`].
 const KINDS: u32 = 14;
-/// Some checker has nothing to check without each of the first kinds.
+/// The kinds below this number must all occur, or some checker has nothing to check.
 const REQUIRED_KINDS: u32 = 8;
 /// Longer than any clock is off.
 const OVERDUE_MS: u64 = 3 * 24 * 3_600_000;
@@ -80,7 +80,14 @@ impl<D: Transport> Producer<D> {
         }
     }
 
-    /// Chooses the requests for one iteration, in the order to send them.
+    /// Chooses the requests for one iteration, in the order to send them. The kinds are:
+    ///
+    /// - 0, 1, 2, 12: a burst that shares a concurrency key. The jobs of kind 2 expire soon.
+    /// - 3: two jobs for the silent queue.
+    /// - 4, 5, 13: a hand-over by a recurring task, a workflow or a one-shot task.
+    /// - 6: a task that is long overdue.
+    /// - 7, 8, 9: a burst, or one delayed job, without a key.
+    /// - 10, 11: two submissions with the same unique key or idempotency key.
     fn requests(&mut self, kind: u32) -> Vec<JobCall> {
         let Self { requester, rng, last_token, .. } = self;
         let new_token = || last_token.fetch_add(1, Ordering::Relaxed) + 1;

@@ -86,6 +86,7 @@ async fn send(client: &impl Transport, job_call: JobCall) -> Result<JobCallResul
         }
         JobCall::Submit { token, queue, due, priority, key, expires_after_ms } => {
             let is_long = token.is_multiple_of(5) && queue != SILENT_QUEUE;
+            // Zero selects the queue's lease duration.
             let lease_ms = if is_long { LONG_LEASE_MS } else { 0 };
             let job =
                 proto::NewJob { lease_ms, expires_after_ms, ..new_job(token, due, priority, key) };
@@ -412,9 +413,9 @@ fn view(job: Option<proto::Job>) -> Result<JobView, ClientError> {
     })
 }
 
-/// Finds the task and occurrence that submitted a job, from the job's idempotency key: `<task
-/// id>/<occurrence>/<attempt>`. If a task submits a job without such a key, the checkers report the
-/// job as never submitted.
+/// Finds the task and occurrence that submitted a job, from the job's idempotency key:
+/// `<task id>/<occurrence>/<attempt>`. If a task submits a job without such a key, the checkers
+/// report the job as never submitted.
 fn origin(job: &proto::Job) -> Option<Origin> {
     if !job.run_id.is_empty() {
         return Some(Origin { task: job.task_id.clone(), occurrence: 0 });

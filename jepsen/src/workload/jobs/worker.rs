@@ -62,6 +62,7 @@ enum Behavior {
 impl Behavior {
     fn random(lease: &Lease, rng: &mut StdRng) -> Self {
         let job = &lease.job;
+        // The number of the current attempt. `runs` lists the attempts, newest first.
         let run = job.runs.first().map_or(0, |run| run.number);
         if job.queue == SILENT_QUEUE && run <= 2 {
             return Behavior::Pause;

@@ -167,7 +167,9 @@ impl Client {
         let deadline = Instant::now() + RETRY_TIMEOUT;
         loop {
             let response = self.call_once(request.clone()).await;
-            if response.as_ref().map_or_else(|problem| !problem.code.is_transient(), is_final)
+            let is_done =
+                response.as_ref().map_or_else(|problem| !problem.code.is_transient(), is_final);
+            if is_done
                 || Instant::now() >= deadline
                 || self.shared.service.router().check_quorum().is_err()
             {
@@ -256,6 +258,7 @@ impl Client {
                 self.cache_claim(job::jid(&job), claim.clone());
                 return Ok(Reply::Job { json, claim });
             }
+            // The socket has closed.
             (Some(_), Some(())) => None,
             (None, _) => Some(NO_HANDLER_DELAY_MS),
         };
@@ -373,11 +376,11 @@ impl Client {
     }
 
     fn own_claim(&self, job: &proto::Job, jid: &str) -> Option<Claim> {
-        let attempt = job.attempts.first()?;
+        let latest = job.attempts.first()?;
         let is_ours = job::jid(job) == jid
-            && attempt.state() == proto::job_attempt::State::Running
-            && attempt.worker_id == self.worker_id;
-        is_ours.then(|| Claim { job_id: job.job_id.clone(), token: attempt.token.clone() })
+            && latest.state() == proto::job_attempt::State::Running
+            && latest.worker_id == self.worker_id;
+        is_ours.then(|| Claim { job_id: job.job_id.clone(), token: latest.token.clone() })
     }
 
     async fn get(&self, job_id: &str, all_attempts: bool) -> Result<proto::Job, Problem> {

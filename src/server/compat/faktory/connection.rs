@@ -124,6 +124,7 @@ async fn handshake(
     let mut lines = Lines::new(stream, shared.limits.write_timeout);
     let salt = random_hex(SALT_BYTES);
     let greeting = match shared.settings.secret {
+        // The protocol version, the salt and the number of hash iterations.
         Some(_) => json!({ "v": 2, "s": salt, "i": HASH_ROUNDS }),
         None => json!({ "v": 2 }),
     };

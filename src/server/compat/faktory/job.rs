@@ -215,6 +215,7 @@ fn raw(value: &impl Serialize) -> Box<RawValue> {
 
 /// Describes the previous attempt's failure. `None` on the first attempt.
 fn failure(job: &proto::Job) -> Option<Value> {
+    // Attempt 2 is the first retry, which Faktory counts as 0.
     let retry_count = job.attempt.checked_sub(2)?;
     let previous = job.attempts.iter().find(|earlier| earlier.attempt < job.attempt);
     let error = previous.map_or("", |previous| previous.error.as_str());

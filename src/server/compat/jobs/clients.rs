@@ -1,4 +1,6 @@
 //! Client endpoints: create, list and get jobs, and list their runs.
+//!
+//! A job that has a `task_id` is recurring: it is a task whose occurrences each submit a job.
 
 use axum::Extension;
 use axum::extract::State;

@@ -128,6 +128,7 @@ impl Caller {
         let mut request = ListJobsRequest { queue: QUEUE.to_owned(), ..filter };
         let mut found = Vec::new();
         let mut bytes = 0;
+        // The occurrences filtered out so far. Later pages are enlarged by as many.
         let mut dropped = 0;
         while found.len() < limit && bytes < LIST_BYTES_MAX {
             request.limit = skip.saturating_add(limit - found.len() + dropped).min(PAGE_MAX) as u32;

@@ -163,10 +163,11 @@ pub(super) async fn heartbeat(
         }
     }
     let reserved = caller.0.memory().reserve_batch(heartbeats.len().max(releases.len())).await;
-    let _operations = reserved.map_err(|exhausted| Failure::from(Problem::from(exhausted)))?;
+    let _batch_memory = reserved.map_err(|exhausted| Failure::from(Problem::from(exhausted)))?;
     join_all(heartbeats).await.into_iter().try_for_each(ignore_stale_lease)?;
     join_all(releases).await.into_iter().try_for_each(ignore_stale_lease)?;
     let registration = HeartbeatWorkerRequest { load: Some(load), ..registration };
+    // A heartbeat without a profile only refreshes an existing registration.
     match caller
         .retry_request(HeartbeatWorkerRequest { profile: None, ..registration.clone() })
         .await

@@ -106,6 +106,7 @@ pub(crate) fn adapt_response(response: &mut Payload) {
     }
 }
 
+/// Replaces a status that original clients do not know: `NotLeader` and all later ones.
 fn downgrade_status(status: &mut i32) {
     if *status >= Status::NotLeader as i32 {
         *status = Status::Error as i32;

@@ -1,4 +1,5 @@
-//! Authenticates HTTP requests.
+//! Authenticates HTTP requests, and provides [`HttpCaller`], through which handlers call the
+//! service.
 //!
 //! Every request carries its own credentials: `Authorization: Basic` with a client ID and password,
 //! or `Bearer` with an API key or a JWT. The header is optional if the connection has a client
@@ -139,13 +140,14 @@ impl HttpAuthenticator {
         };
         let id = self.session_id(origin, &handshake);
         let has_password = !handshake.password.is_empty();
-        let is_possible_guess = has_password && {
+        let mut is_possible_guess = false;
+        if has_password {
             // A proxy may send many callers' requests on one connection. Any other password
             // therefore clears the verified one, which could otherwise confirm a later guess.
             let mut verified = password_session.lock();
             verified.take_if(|verified| *verified != id);
-            verified.is_none()
-        };
+            is_possible_guess = verified.is_none();
+        }
         // Refresh the session on every use. This keeps it alive, and gives a long-running request
         // the session's full lifetime.
         let resume = || service.sessions().resume(&id, service.real_ms());
@@ -342,10 +344,12 @@ impl HttpCaller {
                 namespace(parts)?,
             );
             let (id, session) = session.await.map_err(Failure::unauthenticated)?;
-            // The service checks each of these requests, and admits those for a running job.
+            // A suspended namespace may finish its running jobs. So for requests that may report on
+            // a job, leave the check to the service, which knows the operation.
             let has_prefix = |prefix| parts.uri.path().starts_with(prefix);
-            if parts.method.is_safe() || !["/v1/jobs/", "/v1/workers/"].into_iter().any(has_prefix)
-            {
+            let may_report_on_job = !parts.method.is_safe()
+                && ["/v1/jobs/", "/v1/workers/"].into_iter().any(has_prefix);
+            if !may_report_on_job {
                 rest.service.check_suspension(&session)?;
             }
             Ok(Self::new(rest, connection, session.clone(), AuthSource::Session(id, session)))
@@ -467,7 +471,9 @@ impl HttpCaller {
     }
 
     pub async fn call_any(&self, mut request: Payload) -> Result<Box<Payload>, Failure> {
-        let filter = FilterHash::unbind(&self.session, &mut request)?;
+        // A client's page token starts with a hash of the list's filter. Check and remove the hash
+        // here, and add it to the response's page tokens below.
+        let page_filter = FilterHash::unbind(&self.session, &mut request)?;
         let session = with_request_id(self.session.clone(), &request, self.request_id.as_ref())?;
         let message = operation(&request).map_or("", |operation| operation.message);
         let result = self.memory.call(&self.rest.service, &session, request, self.trace).await;
@@ -475,7 +481,7 @@ impl HttpCaller {
             Some(location) => Failure::redirect(problem, location),
             None => Failure::of_request(message, problem),
         })?;
-        filter.bind(&mut response);
+        page_filter.bind(&mut response);
         Ok(response)
     }
 

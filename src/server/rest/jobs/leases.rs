@@ -74,7 +74,8 @@ pub(super) async fn report_jobs(
             format!("must contain 1 to {REPORTS_MAX} reports"),
         ));
     }
-    let _operations = caller.memory().reserve_batch(reports.len()).await.map_err(Problem::from)?;
+    let _batch_memory =
+        caller.memory().reserve_batch(reports.len()).await.map_err(Problem::from)?;
     let caller = &caller.without_redirect();
     let has_leases = &CancellationToken::new();
     let count = reports.len();
@@ -151,7 +152,8 @@ pub(super) async fn record_steps_of_jobs(
             format!("must contain 1 to {REPORTS_MAX} entries"),
         ));
     }
-    let _operations = caller.memory().reserve_batch(requests.len()).await.map_err(Problem::from)?;
+    let _batch_memory =
+        caller.memory().reserve_batch(requests.len()).await.map_err(Problem::from)?;
     let caller = &caller.without_redirect();
     let results = requests.into_iter().map(|request| async move {
         match record_in_batch(caller, request.into_message()).await {

@@ -613,6 +613,7 @@ async fn grpc_rejects_unauthenticated_and_cross_site_requests() {
         "text/plain should be rejected, because browsers send it without a CORS preflight"
     );
     assert_eq!(send(&[auth]).await, (415, None));
+    // gRPC status 16 is UNAUTHENTICATED, and 3 is INVALID_ARGUMENT.
     let unauthenticated = (200, Some("16".to_owned()));
     assert_eq!(send(&[grpc]).await, unauthenticated);
     assert_eq!(send(&[auth, grpc, ("origin", "https://evil.example")]).await, unauthenticated);

@@ -337,7 +337,8 @@ fn keep_credentials(
     };
     let BrokerOptions { credentials, tls, .. } = broker_options(old);
     let old = &old.options;
-    // New credentials keep SCRAM, unless they name a mechanism or imply OAUTHBEARER.
+    // A new Kafka password keeps the old SASL mechanism, unless the request names a mechanism or
+    // either of them is OAUTHBEARER.
     if new.protocol == Protocol::Kafka
         && request.credentials.as_ref().is_some_and(|given| given.mechanism.is_empty())
         && let Some(broker) = &mut new.options.broker

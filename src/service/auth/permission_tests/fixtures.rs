@@ -371,6 +371,7 @@ impl Fixture {
             node.call(starter, proto::CreateRunRequest { name: self.name(), ..Default::default() })
                 .await?;
         }
+        // Claim the job and call a child, and then do the same for that child.
         for _generation in 0..2 {
             let proto::Lease { job, token, .. } = self.claim_as(node, &self.admin).await?;
             let job_id = job.unwrap_or_default().job_id;

@@ -44,6 +44,7 @@ type Measure = fn(&QueueFiles) -> u64;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct SegmentName {
     job: ItemId,
+    /// Identifies the attempt.
     claim: u32,
     /// Log offset of the segment's first byte.
     start: u64,
@@ -166,7 +167,8 @@ impl QueueFiles {
             chunks.into_iter().filter(|chunk| !chunk.data.is_empty()).collect();
         let free_bytes = |used: u64| file_bytes_max.saturating_sub(used + segment::HEADER_BYTES);
         while !chunks.is_empty() {
-            let (name, position) = match self.verified_segment_before(cursor)? {
+            // Extend the segment that ends at the cursor if it has room, or else start a new one.
+            let (name, file_offset) = match self.verified_segment_before(cursor)? {
                 Some((_, Segment { end: Some(end), .. })) if end > cursor.start => {
                     // Skip the bytes that this segment already has.
                     while let Some(duplicate_chunk) = take_chunk(&mut chunks, end - cursor.start) {
@@ -185,21 +187,22 @@ impl QueueFiles {
                 .segments
                 .range(cursor.with_start(cursor.start + 1)..=cursor.with_start(u64::MAX))
                 .next();
-            let until = next.map_or(u64::MAX, |(next, _)| next.start);
+            let next_segment_start = next.map_or(u64::MAX, |(next, _)| next.start);
             let mut records = Vec::new();
             while let Some(chunk) = take_chunk(
                 &mut chunks,
-                free_bytes(position + records.len() as u64).min(until - cursor.start),
+                free_bytes(file_offset + records.len() as u64)
+                    .min(next_segment_start - cursor.start),
             ) {
                 segment::encode(&mut records, cursor.start, &chunk.data, chunk.stderr);
                 cursor.start += chunk.data.len() as u64;
             }
             let file = open_to_write(&self.file(name))?;
-            let write_result = file.write_all_at(&records, position);
+            let write_result = file.write_all_at(&records, file_offset);
             let end = write_result.is_ok().then_some(cursor.start);
             self.add_to_index(
                 name,
-                Segment { bytes: position + records.len() as u64, written_ms: now_ms, end },
+                Segment { bytes: file_offset + records.len() as u64, written_ms: now_ms, end },
             );
             write_result?;
             // After a restart, `written_ms` is read from the file's mtime. Set the mtime
@@ -340,6 +343,7 @@ impl LogDirectory {
             .iter()
             .take_while(|(written_ms, _)| is_old(*written_ms))
             .map(|(_, name)| *name);
+        // A log expires as a whole, when its last segment does.
         let expired_segments = expired_segments.filter(|name| {
             queue
                 .segment_before(name.with_start(u64::MAX))

@@ -1,4 +1,7 @@
 //! Appends to and reads an attempt's log for a client.
+//!
+//! An attempt is identified by its `claim` number, which starts at 1. In a request, 0 means the
+//! latest attempt. A job lists its attempts newest first.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -144,7 +147,9 @@ async fn fetch_job(
         ..Default::default()
     };
     let job = Box::pin(read::get(node, session, get(false))).await?;
-    if job.attempts.first().is_some_and(|last| (1..last.claim).contains(&request.claim)) {
+    let wants_earlier_attempt =
+        job.attempts.first().is_some_and(|latest| (1..latest.claim).contains(&request.claim));
+    if wants_earlier_attempt {
         return Box::pin(read::get(node, session, get(true))).await;
     }
     Ok(job)
@@ -167,11 +172,12 @@ async fn read_once(
         correlation_id: headers.unwrap_or_default().correlation_id,
         ..Default::default()
     };
-    let Some(last) = attempts.first().map(|last| last.claim).filter(|last| request.claim <= *last)
-    else {
+    let latest_claim = attempts.first().map(|latest| latest.claim);
+    let Some(latest_claim) = latest_claim.filter(|latest| request.claim <= *latest) else {
+        // The requested attempt has not started.
         return Ok((ReadJobLogResponse { ended: ended_ms > 0, ..response }, None));
     };
-    response.claim = if request.claim == 0 { last } else { request.claim };
+    response.claim = if request.claim == 0 { latest_claim } else { request.claim };
     let attempt =
         attempts.into_iter().find(|attempt| attempt.claim == response.claim).unwrap_or_default();
     let tail = (attempt.state() != job_attempt::State::Running).then_some(attempt.log_tail);

@@ -510,6 +510,7 @@ async fn no_job_is_missed_while_the_shard_time_is_ahead() {
     let fixture = Fixture::start(QueueSettings::default()).await;
     let node = &fixture.test_node;
     let queue = node.local_queue();
+    // 260 delayed jobs in total, and one read returns at most 257.
     let delayed = |delay_ms| vec![NewJob { delay_ms, ..named("delayed") }; 130];
     fixture.submit_as(&node.client(), &queue, [delayed(1_000), delayed(2_000)].concat()).await;
     node.advance_shard_time(3_000).await;

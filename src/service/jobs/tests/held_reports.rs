@@ -1,10 +1,11 @@
-//! Tests requests that report jobs and claim the next ones.
+//! Tests requests that report jobs and claim the next ones. Such a report is *held*: it is not
+//! proposed at once, but waits up to [`HOLD_MAX`] to share a log entry with the claim.
 
 use boomerang_core::Fence;
 use futures::FutureExt;
 
 use super::*;
-use crate::jobs::held_reports::{HOLD_MAX, current, report_and_claim};
+use crate::jobs::held_reports::{HOLD_MAX, current as current_held_reports, report_and_claim};
 
 /// The index of the log entry that granted the lease.
 fn log_index(lease: &Lease) -> u64 {
@@ -39,6 +40,7 @@ async fn completion_and_claim_share_one_log_entry() {
         let fixture = Fixture::start(settings.clone()).await;
         let keyed = |name| NewJob { concurrency_key: key.into(), ..named(name) };
         fixture.submit(["a", "b", "c", "d"].map(keyed)).await;
+        // Create the queue "other", and empty it again.
         fixture.submit_as(&fixture.test_node.client(), "other", [named("x")]).await;
         fixture
             .poll(PollQueuesRequest { queues: vec!["other".into()], ..poll_request(1, 0) })
@@ -76,10 +78,11 @@ async fn report_is_stored_if_its_claim_hangs_or_is_cancelled() {
         fixture.submit([named("a")]).await;
         let lease = fixture.claim_one().await;
         let report = Box::pin(fixture.finish(&lease, Outcome::Complete).map(drop));
-        // Like a busy matcher, this refers to the reports after the request has ended.
-        let matcher = std::cell::OnceCell::new();
+        // Keep a reference to the held reports beyond the end of the request, as a busy matcher
+        // does. The report must be stored anyway.
+        let retained_reports = std::cell::OnceCell::new();
         let claim = Box::pin(async {
-            assert!(matcher.get_or_init(current).is_some());
+            assert!(retained_reports.get_or_init(current_held_reports).is_some());
             futures::future::pending::<()>().await;
         });
         let request = Box::pin(report_and_claim(&fixture.test_node.service, report, claim));

@@ -14,7 +14,7 @@ fn settings() -> QueueSettings {
     QueueSettings { lease_ms: Some(HOUR_MS), ..with_partitions(1) }
 }
 
-/// A fixture whose worker may call.
+/// A fixture whose worker may also create jobs, which a step needs in order to call a child job.
 async fn start(settings: QueueSettings) -> Fixture {
     let mut fixture = Box::pin(Fixture::start(settings)).await;
     fixture.worker = fixture.test_node.admin();
@@ -686,6 +686,7 @@ async fn concurrent_calls_stay_within_twice_the_byte_quota() {
         fixture.record(&parent, [call("q", child)])
     });
     let results = futures::future::join_all(calls).await;
+    // Six payloads of 30,000 bytes fit into twice the quota.
     assert_eq!(results.iter().filter(|result| result.is_ok()).count(), 6);
 }
 

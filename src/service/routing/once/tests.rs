@@ -24,7 +24,7 @@ async fn send<R: operations::Request>(
     node.call(&session_for(node, id, request), request.clone()).await
 }
 
-/// Leaves what a leader leaves that fails while it executes the request.
+/// Records that the request has begun but not ended, as if its leader had failed midway.
 async fn interrupt<R: operations::Request>(node: &TestNode, id: &str, request: &R) {
     let id = session_for(node, id, request).request_id.unwrap().hash;
     let begin = Proposal::Plain(Request::BeginRequest(id));

@@ -61,7 +61,8 @@ async fn retry_resumes_the_jobs_of_a_fan_out_and_keeps_an_early_signal() {
     assert_eq!(run.output, "17");
 }
 
-/// Starts a run whose child run has charged, and whose job for the receipt is returned.
+/// Starts a run and completes the `charge` job of its child run. Returns the parent's ID and the
+/// lease on the child's `receipt` job.
 async fn start_parent_of_two_jobs(fixture: &TestNode, pay: Value) -> (String, proto::Lease) {
     let inner = json!({"steps": [
         {"id": "charge", "queue": "q"},

@@ -1,4 +1,8 @@
-//! The requests and invariants of limits, order, expiry and dead letters in the randomized tests.
+//! Request generators and invariant checks for the randomized job tests. They cover flow control
+//! (concurrency limits, rate limits and ordered queues), job expiry and dead letters.
+//!
+//! `check_derived_rows` also checks the general job indexes, such as those of lanes, labels and
+//! deadlines: it computes their keys from the job rows, and compares them with the stored keys.
 
 use boomerang_core::DeadLetterId;
 use boomerang_schema::keys::Key;
@@ -10,6 +14,7 @@ use super::*;
 use crate::{Purge, Replay};
 
 const GROUP: GroupId = GroupId(1);
+/// The concurrency keys that the jobs use.
 const KEYS: [&str; 2] = ["a", "b"];
 const PAUSED: KeyOverrides =
     KeyOverrides { owner: OWNER, concurrency: None, rate_limit: None, paused: true };
@@ -114,7 +119,8 @@ impl TestShard {
         }
     }
 
-    /// Usually `None`.
+    /// Purges, expires or replays a random dead letter. Usually returns `None`, so that dead
+    /// letters stay long enough to meet other requests.
     pub(super) fn random_dead_letter_request(&self, rng: &mut StdRng) -> Option<Request> {
         let dead_letter_id = self.dead_letters().into_keys().choose(rng)?;
         match rng.random_range(0..50) {
@@ -131,7 +137,8 @@ impl TestShard {
         }
     }
 
-    /// All jobs must have finished long ago.
+    /// Removes all dead letters and concurrency key rows. All jobs must have finished long ago, so
+    /// that the keys have expired.
     pub(super) fn remove_dead_letters_and_keys(&mut self) {
         for id in self.dead_letters().into_keys() {
             self.apply(1, purge(id));
@@ -242,6 +249,7 @@ impl TestShard {
     }
 }
 
+/// Whether the key is in one of the indexes that `check_derived_rows` compares.
 fn is_derived(key: &Key) -> bool {
     matches!(
         StateKey::parse(key.as_ref()).unwrap().1,
@@ -259,6 +267,7 @@ fn is_derived(key: &Key) -> bool {
     )
 }
 
+/// The index entries that a job should have in its current state.
 fn index_keys(id: ItemId, job: &JobRow) -> Vec<Key> {
     let partition = job.partition;
     let mut keys = Vec::new();

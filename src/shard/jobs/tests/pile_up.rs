@@ -6,7 +6,10 @@ use crate::tests::pile_up::{
     extreme_time, pick, settle,
 };
 
+/// Kinds 0 to 5 are a worker's requests, and 6 to 13 are other job requests: see `job_request`.
 const KINDS: usize = 16;
+const DEAD_LETTER_KIND: usize = 14;
+const SETTLE_TASK_KIND: usize = 15;
 
 fn extreme_due(rng: &mut StdRng, now_ms: InstantMs) -> Due {
     match rng.random_range(0..4) {
@@ -23,7 +26,7 @@ fn new_job(rng: &mut StdRng, now_ms: InstantMs) -> NewJob {
         retry: extreme_retry(rng),
         timeout_ms: extreme_number(rng),
         expires_after_ms: extreme_number(rng),
-        // The jobs of tasks have no key.
+        // These jobs have a key, so they cannot belong to a task or use its idempotency key.
         idempotency_key: if job.spec.task.is_some() {
             String::new()
         } else {
@@ -64,6 +67,7 @@ fn new_step(rng: &mut StdRng, now_ms: InstantMs) -> NewStep {
     NewStep { action, occurrence: pick(rng, &[1, any_occurrence, u32::MAX]), ..step }
 }
 
+/// A request of this kind for the oldest job, or a submission if there is no job.
 fn job_request(rows: &MemoryRows, rng: &mut StdRng, kind: usize, now_ms: u64) -> JobRequest {
     let oldest = table::Job::range(GroupId(1)).scan(rows, 1).unwrap();
     let Some((table::Job { id }, job)) = oldest.into_iter().next() else {
@@ -152,8 +156,8 @@ fn requests_pile_up_on_one_job() {
         for _ in 0..ENTRIES_PER_ROUND {
             let state = (&mut shard.rows, &mut shard.meta);
             apply_pile(state, Batch::default(), KINDS, rng, |rows, rng, kind, now_ms| match kind {
-                14 => dead_letter_request(rows, rng),
-                15 => due_task(rows, rng)
+                DEAD_LETTER_KIND => dead_letter_request(rows, rng),
+                SETTLE_TASK_KIND => due_task(rows, rng)
                     .map(|(id, _, cursor)| settle(id, &cursor, rng.random(), rng)),
                 _ => Some(Request::Job(Box::new(job_request(rows, rng, kind, now_ms)))),
             });

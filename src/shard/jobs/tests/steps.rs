@@ -1,5 +1,5 @@
-//! The requests and invariants of steps, signals and calls in the randomized tests, and tests of
-//! races that need an exact order of requests.
+//! Request generators and invariant checks for durable steps, signals and calls (child jobs) in the
+//! randomized job tests. Also tests of races that need an exact order of requests.
 
 use boomerang_core::{Callback, Failure, FailureClass, Policy, Protocol};
 use boomerang_schema::keys::Key;
@@ -158,7 +158,8 @@ impl TestShard {
         assert_eq!(self.apply(1, Request::Settle(settle)), Reply::Settled);
     }
 
-    /// Often does nothing. Checks that ended steps never change, and that a signal is stored once.
+    /// Records random steps, sends a signal, settles a call, or often does nothing. Checks that
+    /// ended steps never change, and that a signal is stored once.
     pub(super) fn apply_random_step_request(&mut self, rng: &mut StdRng) -> Result<(), String> {
         let Some(id) = self.jobs().into_keys().choose(rng) else { return Ok(()) };
         let lease = self.leases.iter().rev().take(2).choose(rng).copied();
@@ -323,6 +324,7 @@ fn child_request(replays: u32, is_cancellation: bool) -> NewJob {
 
 #[test]
 fn newest_request_of_a_call_wins_in_any_order() {
+    // The arguments of `child_request`, oldest first. Each round uses the first `count` of them.
     let requests = [(0, false), (0, true), (1, false), (1, true)];
     for count in [2_usize, 3, 4] {
         // Every sequence of four requests that contains the newest one, including repetitions.
@@ -400,12 +402,12 @@ fn reopened(recorded: &[(&str, StepAction)]) -> String {
 
 #[test]
 fn replay_reopens_only_the_failures_that_ended_the_job() {
-    let last = || fail(Some(1));
-    let fallback = [("a", last()), ("b", run()), ("c", last())];
+    let final_failure = || fail(Some(1));
+    let fallback = [("a", final_failure()), ("b", run()), ("c", final_failure())];
     assert_eq!(reopened(&fallback), "c");
-    assert_eq!(reopened(&[("a", last()), ("b", fail(Some(2)))]), "b");
+    assert_eq!(reopened(&[("a", final_failure()), ("b", fail(Some(2)))]), "b");
     // Step `b` was in another branch, so the worker records the failure again.
-    assert_eq!(reopened(&[("a", last()), ("b", run()), ("a", last())]), "a");
+    assert_eq!(reopened(&[("a", final_failure()), ("b", run()), ("a", final_failure())]), "a");
     boomerang_faults::on_this_thread(&[Fault::ReopenSurvivedFailure]);
     assert_eq!(reopened(&fallback), "ac");
 }

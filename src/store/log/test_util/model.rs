@@ -96,8 +96,8 @@ impl Model {
         synced < recovered && recovered < written
     }
 
-    /// Changes one byte of a copy of the disk, or removes one file. Returns whether the log has
-    /// reported a loss.
+    /// On a copy of the disk, flips the bits of `mask` in one byte of a file, or removes the file
+    /// if `mask` is 0. Returns whether the log has reported a loss.
     fn corrupt(&mut self, file: u8, offset: usize, mask: u8) -> bool {
         let before_last_sync = self.log.synced();
         self.write(&[]);

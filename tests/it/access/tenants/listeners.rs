@@ -18,7 +18,9 @@ use crate::common::{TIMEOUT, eventually, http_get};
 const SMALL_NODE: [&str; 2] = ["--memory-max", "256"];
 /// The listeners' budgets on such a node, with room for the allocator.
 const GROWTH_MAX_MIB: u64 = 110;
+/// Requests per HTTP/2 connection in a flood.
 const STREAMS: u32 = 250;
+/// HTTP/2 frame types.
 const HEADERS: u8 = 1;
 const RST_STREAM: u8 = 3;
 const SETTINGS: u8 = 4;
@@ -96,6 +98,7 @@ impl StalledClient {
     fn connect(node: &NodeProcess) -> Self {
         let mut client = Self(connect(node));
         client.0.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").unwrap();
+        // Set INITIAL_WINDOW_SIZE (4) to 0.
         client.send_frame(SETTINGS, 0, 0, &[0, 4, 0, 0, 0, 0]);
         client
     }

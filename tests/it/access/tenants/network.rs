@@ -166,6 +166,7 @@ async fn hanging_name_server_does_not_stop_another_namespace() {
         while let Ok((length, from)) = socket.recv_from(&mut buffer).await {
             let query = &buffer[..length];
             if query.windows(4).any(|label| label == b"slow") {
+                // Omit the query ID, so that a repeated question counts once.
                 questions.lock().insert(query[2..].to_vec());
             } else {
                 let _ = socket.send_to(&dns_response(query, |_| Ipv4Addr::LOCALHOST), from).await;

@@ -37,7 +37,8 @@ pub enum Transport {
     Cli,
 }
 
-/// An ID may be `key:KEY`.
+/// A request about items of the [`Api`]'s kind. Unless noted, the first string is the item's ID or
+/// `key:KEY`.
 #[derive(Debug, Clone)]
 pub enum Operation<'a> {
     Create(Value),
@@ -84,7 +85,7 @@ fn values(value: &Value) -> Vec<String> {
     }
 }
 
-/// Also checks the HTTP status.
+/// Sends the operation over REST, and asserts that the HTTP status matches the response.
 async fn rest(api: &Api, operation: Operation<'_>) -> Outcome {
     let encode = |text: &str| utf8_percent_encode(text, NON_ALPHANUMERIC).to_string();
     let items = format!("/v1/{}", api.kind.plural());
@@ -139,6 +140,7 @@ async fn rest(api: &Api, operation: Operation<'_>) -> Outcome {
     code.map_or(Ok(response), Err)
 }
 
+/// Maps an error on the client's side to the code that the server would return.
 fn invalid(_: impl Sized) -> String {
     Code::InvalidRequest.name().to_owned()
 }
@@ -147,6 +149,7 @@ fn parse<T: DeserializeOwned>(value: &Value) -> Result<T, String> {
     serde_json::from_str(&value.to_string()).map_err(invalid)
 }
 
+/// Converts a protobuf message to JSON, through the REST type `T`.
 fn to_json<T: Serialize + From<M>, M>(message: M) -> Value {
     serde_json::from_str(&serde_json::to_string(&T::from(message)).unwrap()).unwrap()
 }

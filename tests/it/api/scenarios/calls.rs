@@ -62,6 +62,7 @@ impl Arguments {
     /// invalid field.
     fn body<T: DeserializeOwned>(&self, except: &[&str]) -> Result<T, Invalid> {
         parse(&self.without(except)).map_err(|error| {
+            // The invalid field is the one without which the request parses.
             let mut names = self.0.as_object().unwrap().keys();
             let field = names.find(|name| {
                 parse::<T>(&self.without(&[except, &[name.as_str()]].concat())).is_ok()

@@ -147,6 +147,7 @@ impl Drop for StopRecorder {
     }
 }
 
+/// The handler. A job's payload is a list of actions, which `sdk/scenarios/README.md` describes.
 async fn act(shared: Shared, job: Job, actions: Vec<Value>) -> Result<Value, Failure> {
     let _recorder = StopRecorder(job.clone(), shared.messages.clone());
     let info = job.info();
@@ -157,6 +158,7 @@ async fn act(shared: Shared, job: Job, actions: Vec<Value>) -> Result<Value, Fai
             continue;
         }
         let text = |name: &str| action.get::<Option<String>>(name);
+        // With `times`, the field's text is repeated.
         let value = |name: &str| {
             action.0.get(name).map(|value| match action.get("times") {
                 Some(times) => action.text(name).repeat(times).into(),

@@ -1,4 +1,7 @@
 //! Derives the fields of a REST type from its protobuf message, the conventions and its options.
+//!
+//! A field is *inherited* from the protobuf message that the type represents, or *declared* in the
+//! type's own message in `proto/rest`. If it is both, the declaration sets its name and type.
 
 use prost_reflect::{FieldDescriptor, Kind as ProtoKind, MessageDescriptor};
 
@@ -107,13 +110,14 @@ impl Api {
     ) -> Field {
         let is_request = owner.is_request();
         let inherited = source.as_ref().map(|source| &source.field);
-        let model = declaration.as_ref().or(inherited).expect("the field is defined somewhere");
+        let definition =
+            declaration.as_ref().or(inherited).expect("the field is defined somewhere");
         let name = match &declaration {
             Some(declaration) => declaration.name().to_owned(),
-            None => conventional_name(model, is_request),
+            None => conventional_name(definition, is_request),
         };
-        let values = wrapped_values(model);
-        let typed = values.as_ref().unwrap_or(model);
+        let values = wrapped_values(definition);
+        let typed = values.as_ref().unwrap_or(definition);
         let kind = self.kind(typed, declaration.is_some(), is_request);
         let shape = match (typed.is_map(), typed.is_list()) {
             (true, _) => Shape::Map,
@@ -122,13 +126,13 @@ impl Api {
         };
         let is_required = owner.options.list_has("required", &name);
         let omit_empty = owner.options.list_has("omit_empty", &name);
-        let is_enum = matches!(model.kind(), ProtoKind::Enum(_));
+        let is_enum = matches!(definition.kind(), ProtoKind::Enum(_));
         let is_optional = match &kind {
-            _ if declaration.is_some() => model.field_descriptor_proto().proto3_optional(),
-            _ if model.supports_presence() => true,
+            _ if declaration.is_some() => definition.field_descriptor_proto().proto3_optional(),
+            _ if definition.supports_presence() => true,
             _ if shape != Shape::Single => false,
             Kind::Bool => false,
-            Kind::Text => is_request || model.name().ends_with("_token"),
+            Kind::Text => is_request || definition.name().ends_with("_token"),
             Kind::Number(_) | Kind::Enum(_) => is_request || omit_empty,
             _ => true,
         };
@@ -143,7 +147,7 @@ impl Api {
             doc: docs::field_doc(self, &name, &kind, declaration.as_ref(), inherited),
             omit_empty: presence == Presence::Defaulted && (omit_empty || is_inherited_text),
             nonzero: owner.options.list_has("nonzero", &name),
-            options: Options::new(model.options(), "rest.field"),
+            options: Options::new(definition.options(), "rest.field"),
             name,
             kind,
             shape,
@@ -192,6 +196,7 @@ pub fn number_type(field: &FieldDescriptor) -> Option<&'static str> {
     }
 }
 
+/// Whether a field named `{name}_ms` is a point in time, such as `created`, and not a duration.
 fn is_timestamp(name: &str) -> bool {
     let last_word = name.rsplit('_').next().unwrap_or(name);
     last_word.ends_with("ed") || TIMESTAMP_WORDS.contains(&last_word)

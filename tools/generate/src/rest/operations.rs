@@ -128,6 +128,7 @@ impl Operation<'_> {
         extractors.extend(inputs_in(Location::Body).map(|body| extract(json, body)));
 
         let mut code = String::new();
+        // `take` removes one type's parameters from the query. `parse` then reads the rest.
         for (position, input) in queries.iter().enumerate().rev() {
             let method = if position == 0 { "parse" } else { "take" };
             code += &format!("let {}: {} = query.{method}()?;", variable(input), input.name());
@@ -191,6 +192,8 @@ impl Operation<'_> {
         format!("{doc}#[endpoint(\n    {}\n)]\n", lines.join(",\n    "))
     }
 
+    /// The client's method. It returns a `Listing` if the output is a page, a `Vec` if it is only a
+    /// list, and otherwise the output.
     fn client_method(&self) -> String {
         // The client has its own ways to page, to wait and to refer to a key.
         let (inputs, implicit): (Vec<&RestType>, Vec<&RestType>) = self
@@ -224,15 +227,19 @@ impl Operation<'_> {
             _ => None,
         });
         if let (Some((item, items)), Some(next)) = (&items, next) {
-            let page = implicit.iter().flat_map(|input| self.api.fields(input));
-            let page: Vec<_> = page.filter(|it| ["limit", "cursor"].contains(&&*it.name)).collect();
-            let limit = if page.len() == 2 { "limit" } else { "_" };
-            let page: String =
-                page.iter().map(|it| format!("{}: {},", self.target(it).name(), it.name)).collect();
+            let params = implicit.iter().flat_map(|input| self.api.fields(input));
+            let paging_params: Vec<_> =
+                params.filter(|it| ["limit", "cursor"].contains(&&*it.name)).collect();
+            // An operation may have a cursor but no limit.
+            let limit = if paging_params.len() == 2 { "limit" } else { "_" };
+            let paging_fields: String = paging_params
+                .iter()
+                .map(|it| format!("{}: {},", self.target(it).name(), it.name))
+                .collect();
             let request = prost_path(self.rpc.input().full_name());
             return format!(
                 "{doc}pub {signature} -> Listing<{item}> {{ {code} self.listing(
-                    move |{limit}, cursor| {request} {{ {page} ..request.clone() }},
+                    move |{limit}, cursor| {request} {{ {paging_fields} ..request.clone() }},
                     |page| (convert_all(page.{items}), page.{next}),
                 ) }}\n\n"
             );
@@ -268,6 +275,7 @@ impl Operation<'_> {
         let mut initial = format!("{}::default()", prost_path(request.full_name()));
         let mut changes = String::new();
         for input in inputs {
+            // An input either converts to a whole message, or sets single fields of the request.
             let Some(message) = &input.request else {
                 for field in self.api.fields(input) {
                     let target = self.target(&field);

@@ -68,6 +68,7 @@ fn request_renames(api: &Api, request: &MessageDescriptor) -> BTreeMap<String, S
             renames.extend(target.map(|target| (target.name().to_owned(), field.name)));
         }
     }
+    // Reversed, so that the first entry for a name wins.
     renames.into_iter().rev().collect()
 }
 

@@ -85,7 +85,8 @@ fn structure(api: &Api, owner: &RestType) -> String {
         (is_parameter, ", IntoParams"),
         (has_schema, ", ToSchema"),
     ];
-    let derives: String = derives.iter().filter(|it| it.0).map(|it| it.1).collect();
+    let derives: String =
+        derives.iter().filter(|(applies, _)| *applies).map(|(_, name)| *name).collect();
     let mut code = doc_comment(&type_doc(api, owner), 0);
     let has_secrets = owner.options.has("secret");
     let debug = if has_secrets { "" } else { "Debug, " };
@@ -270,6 +271,6 @@ fn schema_options(owner: &RestType, field: &Field) -> Vec<String> {
         field.options.text("pattern").map(|pattern| format!("pattern = {pattern:?}")),
         example,
     ];
-    let flags = flags.iter().filter(|flag| flag.0).map(|flag| flag.1.to_owned());
+    let flags = flags.iter().filter(|(applies, _)| *applies).map(|&(_, flag)| flag.to_owned());
     flags.chain(values.into_iter().flatten()).collect()
 }

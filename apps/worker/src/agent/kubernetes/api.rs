@@ -174,6 +174,7 @@ impl Api {
     }
 }
 
+/// Selects by the labels, and by a claim number of at most `claim_max`. `%3C` is `<`.
 fn query(Selector { labels, claim_max }: &Selector) -> String {
     let labels = labels.join(",").replace('=', "%3D");
     format!("labelSelector={labels},{CLAIM_LABEL}%3C{}", u64::from(*claim_max) + 1)

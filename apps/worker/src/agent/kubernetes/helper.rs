@@ -1,5 +1,6 @@
-//! The process that runs or removes one Job for the shim. It writes the container's output to
-//! standard output. Its standard error has notes for the job log, and finally the [`Exit`].
+//! The process that runs or removes one Kubernetes Job for the shim. It writes the container's
+//! output to standard output. Its standard error has notes for the job log, and finally the
+//! [`Exit`].
 
 use std::io::Write;
 use std::process::ExitCode;
@@ -173,6 +174,7 @@ impl Follower {
     }
 }
 
+/// How the pod ended, or `None` if it may still start or is running.
 fn exit_of(pod: &Value) -> Option<Exit> {
     let status = &pod["status"];
     let state = container_state(pod);

@@ -36,6 +36,7 @@ pub(super) struct PodLog {
 struct Stream {
     /// The start of the current line, until its timestamp is complete.
     prefix: Vec<u8>,
+    /// Whether the current line's timestamp has been read, so that its text follows.
     is_in_line: bool,
     /// Bytes read since the start of the first line with the latest timestamp. `None` before it.
     position: Option<usize>,

@@ -13,13 +13,20 @@ use crate::timetable::calendar::timestamp;
 use crate::timetable::hash::pick;
 use crate::timetable::{Dates, DstGap, DstOverlap, DueCount};
 
-/// A deterministic random generator: the seed and the number of values drawn so far.
-struct Generator(u64, u64);
+/// A deterministic random generator.
+struct Generator {
+    seed: u64,
+    draws: u64,
+}
 
 impl Generator {
+    fn new(seed: u64) -> Self {
+        Self { seed, draws: 0 }
+    }
+
     fn in_range(&mut self, min: u64, max: u64) -> u64 {
-        self.1 += 1;
-        min + pick(self.0, self.1, max - min + 1)
+        self.draws += 1;
+        min + pick(self.seed, self.draws, max - min + 1)
     }
 
     fn one_of<T: Copy>(&mut self, choices: &[T]) -> T {
@@ -73,7 +80,7 @@ fn wall_clock(at_ms: InstantMs, offset: i64) -> DateTime {
 
 fn compare_with_croner(cases: u64) {
     let seed = seed::one();
-    let mut generator = Generator(*seed, 0);
+    let mut generator = Generator::new(*seed);
     let zones = ["UTC", "Asia/Kathmandu", "Pacific/Honolulu"].map(context);
     for (_, context) in (0..cases).zip(zones.iter().cycle()) {
         let line = if generator.in_range(0, 1) == 0 {
@@ -156,7 +163,7 @@ fn compare_with_reference(rounds: u64) {
     ];
     const END_MS: InstantMs = NEW_YEAR_MS + YEAR_MS;
     for seed in seed::rounds(rounds) {
-        let mut generator = Generator(*seed, 0);
+        let mut generator = Generator::new(*seed);
         let mut context = context(ZONES[(*seed % 6) as usize]);
         let mut timetable = Timetable {
             cron: vec![format!("{} 0-2,23 * * *", generator.in_range(0, 59)), generator.line()],
@@ -241,7 +248,7 @@ fn random_expressions_never_panic() {
         "é", "@every ",
     ];
     let seed = seed::one();
-    let mut generator = Generator(*seed, 0);
+    let mut generator = Generator::new(*seed);
     let context = context("Pacific/Kiritimati");
     for _ in 0..10_000 {
         let mut fields = strings(&["*"; 6]);

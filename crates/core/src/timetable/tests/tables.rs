@@ -5,6 +5,9 @@ use std::collections::BTreeSet;
 use super::*;
 use crate::timetable::{Dates, Dst, DstGap, DstOverlap, Overlap, bundled_zones, explain, seed};
 
+/// Follows the due times, so that `zip` cannot hide a missing one.
+const MISSING: [u64; 1] = [0];
+
 /// Splits a table into rows of `|`-separated cells.
 fn rows<const N: usize>(table: &str) -> impl Iterator<Item = [&str; N]> {
     table
@@ -52,7 +55,7 @@ fn dst_gaps_and_overlaps_match_known_results() {
             .compile(&context(zone))
             .unwrap();
         for (short_time, due_ms) in
-            expected.split(' ').zip(due_times(&compiled, at(from)).chain([0]))
+            expected.split(' ').zip(due_times(&compiled, at(from)).chain(MISSING))
         {
             let expected = format!("{}{}:00{}", &from[..8], &short_time[..8], &short_time[8..]);
             assert_eq!(compiled.zone().format(due_ms), expected, "'{line}' {rule} in {zone}");
@@ -93,7 +96,7 @@ fn expressions_match_expected_times_and_descriptions() {
     for [line, expected, description] in rows(table) {
         let compiled = compiled(line, Timetable::cron(line).zone_name());
         for (expected, due_ms) in
-            expected.split(' ').zip(due_times(&compiled, NEW_YEAR_MS).chain([0]))
+            expected.split(' ').zip(due_times(&compiled, NEW_YEAR_MS).chain(MISSING))
         {
             assert_eq!(&compiled.zone().format(due_ms)[..expected.len()], expected, "{line}");
         }

@@ -45,12 +45,12 @@ fn steps_of(program: Program) -> &'static [Step] {
 
 /// Repeats a request until it succeeds. Returns `None` if the job has ended or the lease is stale.
 async fn call<D: Transport>(requester: &Requester<D>, request: StepCall) -> Option<StepCallResult> {
-    let is_final =
+    let is_permanent =
         |error: &ClientError| matches!(error.code(), Some(Code::TooLate | Code::NotFound));
     loop {
         match call_recorded(requester, JobCall::Steps(request.clone())).await {
             Ok(JobCallResult::Steps(result)) => return Some(result),
-            Err(error) if !is_final(&error) => {}
+            Err(error) if !is_permanent(&error) => {}
             _ => return None,
         }
         sleep(RETRY_DELAY).await;

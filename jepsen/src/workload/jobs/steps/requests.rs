@@ -59,6 +59,7 @@ pub(in crate::workload::jobs) async fn send(
                 let job = lease.job.ok_or_else(|| missing("the job"))?;
                 let payload = job.input.unwrap_or_default().payload;
                 let program = serde_json::from_slice(&payload).map_err(|_| missing("a program"))?;
+                // A lease may carry only some of the job's steps.
                 let steps = if lease.steps.len() < job.step_count as usize {
                     list_steps(client, &job.job_id).await?
                 } else {
