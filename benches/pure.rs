@@ -120,7 +120,7 @@ fn apply(criterion: &mut Criterion) {
     let store = MemoryDisk::default().open();
     let mut meta = ShardMetaRow::default();
     for (name, batch, pending) in
-        [("register", registrations(), REQUESTS), ("settle", settles(), 0)]
+        [("register", creations(), REQUESTS), ("settle", settles(), 0)]
     {
         let apply = |(mut meta, batch): (ShardMetaRow, Batch)| {
             let mut rows = Overlay::new(&store);
