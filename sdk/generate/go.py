@@ -121,8 +121,11 @@ def declare(source: Object, is_request: bool) -> str:
     """Adds a type and the types that it uses to `declared`, and returns its Go name."""
     name = source.name
     go_name = f"wire{name}" if name in PRIVATE else RENAMED.get(name, name)
-    if name in declared and (declared[name][1] or not is_request):
-        return go_name
+    if name in declared:
+        _, was_request = declared[name]
+        # A type that both requests and responses contain needs the declaration for requests.
+        if was_request or not is_request:
+            return go_name
     text = source.description
     text = f"{go_name} is {text[0].lower()}{text[1:]}" if re.match("(An?|The|One) ", text) else text
     code = comment(text) if name not in PRIVATE else ""
@@ -138,7 +141,11 @@ def declare(source: Object, is_request: bool) -> str:
 def struct(source: Object, go_name: str, is_request: bool) -> str:
     # Fields whose JSON form differs from what encoding/json would produce are shadowed in the
     # type's MarshalJSON and UnmarshalJSON methods.
-    members, shadows, encode, decode = [], [], [], []
+    # In those methods, `v` is the value and `w` is its wire form.
+    members = []
+    shadows = []
+    encode = []
+    decode = []
     for field in source.fields:
         member = camel(field.name)
         kind = go_type(Type("any") if field.binary else field.type, is_request)
@@ -268,6 +275,7 @@ def method(entry: str) -> str:
             call = "c.bulk(ctx, r, params.NoWait)"
 
     # "Create or update a queue" becomes "PutQueue creates or updates a queue".
+    # A lookbehind needs a fixed width, hence one for each length of the first verb.
     summary = re.sub(
         r"(?:^|(?<=^\w{6} or )|(?<=^\w{5} or ))\w+",
         lambda word: third_person(word[0].lower()),

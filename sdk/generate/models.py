@@ -235,6 +235,6 @@ def input_fields_of_kind(kind: str) -> list[str]:
 
 
 def empty_value(field: Field) -> str:
-    """Returns `list`, `map` or `boolean` if a result has an empty value instead of none."""
+    """Returns `list`, `map` or `boolean` if a result reads the absent field as empty or false."""
     is_flag = field.type.kind == "boolean" and not field.nullable
     return "" if field.required else field.type.container or ("boolean" if is_flag else "")

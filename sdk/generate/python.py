@@ -147,6 +147,7 @@ def result_type(field: Field) -> str:
 def typed_dict(source: Object) -> str:
     name = models.public_name(source.name)
     if any(map(keyword.iskeyword, source.field_names)):
+        # A class cannot have a keyword as a field, so use the functional syntax.
         assert not any(field.required for field in source.fields), (
             f"{name} cannot have both a keyword and a required field"
         )
@@ -161,16 +162,19 @@ def typed_dict(source: Object) -> str:
         )
         code = f'{name} = TypedDict("{name}", {{\n{entries}}}, total=False)\n'
         return code + docstring(source.description, "")
-    members = {True: "", False: ""}
+    required = ""
+    optional = ""
     for field in source.fields:
-        members[field.required] += (
-            f"    {field.name}: {input_type(source, field)}\n{docstring(field.description)}"
-        )
-    body = f"{docstring(source.description)}\n{members[False]}"
-    if not members[True]:
+        member = f"    {field.name}: {input_type(source, field)}\n{docstring(field.description)}"
+        if field.required:
+            required += member
+        else:
+            optional += member
+    body = f"{docstring(source.description)}\n{optional}"
+    if not required:
         return f"class {name}(TypedDict, total=False):\n{body}"
     # Python 3.9 has no `Required`.
-    base = f"class _{name}Required(TypedDict):\n{members[True]}"
+    base = f"class _{name}Required(TypedDict):\n{required}"
     return f"{base}\n\nclass {name}(_{name}Required, total=False):\n{body}"
 
 
@@ -203,7 +207,8 @@ def read(owner: Object, field: Field) -> str:
     value = f'wire.get("{field.name}")'
     empty = EMPTY_VALUES[models.empty_value(field)]
     converted = convert(field.type, f'wire["{field.name}"]', has_times=True)
-    if not converted.startswith("wire"):
+    needs_conversion = not converted.startswith("wire")
+    if needs_conversion:
         return f"{empty} if {value} is None else {converted}"
     return value if empty == "None" else f"{value} or {empty}"
 

@@ -392,6 +392,7 @@ func TestCallAllSplitsLargeRequestsAndKeepsPartialResults(t *testing.T) {
 		return len(text), nil
 	}, opts).WithKey(func(string) string { return "children have no key" })
 	parent := Define(app, "parent", func(ctx context.Context, _ any) ([]int, error) {
+		// The first is empty, and fails. The others have 50,000 + i bytes.
 		payloads := make([]string, 24)
 		for i := range payloads {
 			payloads[i] = strings.Repeat("x", min(i, 1)*50_000+i)
@@ -415,6 +416,7 @@ func TestMiddlewareSeesEveryJobAndNoSuspensionError(t *testing.T) {
 			if jobs[0].Name == "dropped" {
 				return nil
 			}
+			// Appending a digit multiplies the payload by ten.
 			jobs[0].Payload = json.RawMessage(fmt.Sprint(jobs[0].Payload, "0"))
 			return next(ctx)
 		},

@@ -201,6 +201,7 @@ func JobKey(queue, key string) string { return scopedKey("queue", cmp.Or(queue, 
 // RunKey returns a value to pass as a run ID. It selects the workflow's latest run with this key.
 func RunKey(workflow, key string) string { return scopedKey("workflow", workflow, key) }
 
+// scopedKey returns PARAMETER=SCOPE/key:KEY. request.encode moves the first part into the query.
 func scopedKey(parameter, scope, key string) string {
 	return parameter + "=" + url.PathEscape(scope) + "/key:" + key
 }
@@ -379,7 +380,8 @@ func (c *Client) open(
 		return n.roundTrip(ctx, options, method, target, header, body)
 	}
 	header = maps.Clone(header)
-	for rejected := (*credential)(nil); ; {
+	var rejected *credential
+	for {
 		current, err := c.credential(ctx, rejected)
 		if err != nil {
 			return nil, err
@@ -487,7 +489,8 @@ func (r *retries) delayAfter(ctx context.Context, err error) (delay time.Duratio
 	r.outcomeUnknown = r.outcomeUnknown || errors.Is(err, ErrMaybeDone)
 	r.failures++
 	// If a node is down, try each of the others before backing off.
-	if !isNodeDown(err) || r.failures > cmp.Or(len(nodes.all)-1, reconnectsMax) {
+	isImmediate := isNodeDown(err) && r.failures <= cmp.Or(len(nodes.all)-1, reconnectsMax)
+	if !isImmediate {
 		delay = backoff(r.failures, err)
 	}
 	return delay, delay < time.Until(r.deadline)
@@ -521,7 +524,8 @@ func (r *retries) final(err error) error {
 func backoff(failures int, err error) time.Duration {
 	limit := min(5*time.Second, 100*time.Millisecond<<min(failures, 16))
 	delay := limit/2 + rand.N(limit/2)
-	if apiErr := (*Error)(nil); errors.As(err, &apiErr) {
+	var apiErr *Error
+	if errors.As(err, &apiErr) {
 		return max(delay, apiErr.RetryAfter())
 	}
 	return delay

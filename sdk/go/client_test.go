@@ -289,7 +289,8 @@ func TestConcurrentCallsKeepTheirTraces(t *testing.T) {
 }
 
 func TestCreateJobsKeepsInputOrderAcrossQueues(t *testing.T) {
-	client, a, b := newClient(t, Config{}), rand.Text(), rand.Text()
+	client := newClient(t, Config{})
+	a, b := rand.Text(), rand.Text()
 	// Together they exceed the size limit of one request.
 	payload := strings.Repeat("x", 60_000)
 	var jobs []NewJob

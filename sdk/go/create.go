@@ -175,6 +175,7 @@ func create[T any](ctx context.Context, c *Client, input creatable) (*T, error) 
 	}
 	switch {
 	case !call.taken.Swap(true):
+		// The item was not sent, and now never will be.
 		return nil, ctx.Err()
 	case alone.Load():
 		// The request ends with ctx, and its error tells whether it may have been executed.
@@ -193,12 +194,15 @@ func (c *Client) sendCreates(lane createLane, calls []*createCall) {
 	for _, call := range calls {
 		switch {
 		case call.taken.Swap(true):
+			// The caller has given up.
 		case (call.key != "" && keys[call.key]) ||
 			(call.idempotencyKey != "" && keys[call.idempotencyKey]):
+			// The batch already has an item with this key.
 			go call.sendAlone(false)
 		default:
 			keys[call.key], keys[call.idempotencyKey] = true, true
-			batch, items = append(batch, call), append(items, &call.newItem)
+			batch = append(batch, call)
+			items = append(items, &call.newItem)
 		}
 	}
 	if len(batch) <= 1 {
@@ -299,7 +303,8 @@ func createAll[T any, I creatable](
 				fmt.Errorf("boomerang: cannot encode %s[%d]: %w", item.lane.resource, i, err),
 			)
 		}
-		if item.index = i; lanes[item.lane] == nil {
+		item.index = i
+		if lanes[item.lane] == nil {
 			order = append(order, item.lane)
 		}
 		lanes[item.lane] = append(lanes[item.lane], &item)
@@ -349,13 +354,15 @@ func createBatch[T any](
 				continue
 			}
 			if isTransient(err) {
-				failed, transient = append(failed, item), err
+				failed = append(failed, item)
+				transient = err
 				err = attempts.final(err)
 			}
 			setError(item, err)
 		}
 		state.node = attempts.node
-		if items = failed; len(items) == 0 || state.pause(ctx, transient) != nil {
+		items = failed
+		if len(items) == 0 || state.pause(ctx, transient) != nil {
 			return nil
 		}
 	}

@@ -360,7 +360,7 @@ func (h *hedgedCall) addAttempt(n *node) *attempt {
 		// slow network still connects.
 		a.options.timeout = h.client.config.HedgeDelay << min(h.retries.failures, 8)
 	}
-	// After a node was found silent, its pool has only newer connections.
+	// A hedge to the same node avoids its pool, unless markSilent has replaced that since.
 	a.options.isNew = slices.ContainsFunc(h.inFlight, func(other *attempt) bool {
 		return other.node.Load() == n && !h.client.nodes.foundSilentSince(n, other.started)
 	})
@@ -413,12 +413,12 @@ func (h *hedgedCall) win(winner *attempt) {
 	if h.tokensSpent == 0 && !h.hasLeftSilentNode {
 		c.budget.add(tokensPerCall)
 	} else if winner != h.inFlight[0] && time.Since(winner.started) < c.config.HedgeDelay {
-		// In an overload, a hedge is as slow as the request before it.
+		// A fast hedge is refunded: in an overload, it would be as slow as the request before it.
 		c.budget.add(float64(h.tokensSpent))
 	}
 	for _, loser := range h.inFlight[:slices.Index(h.inFlight, winner)] {
 		c.nodes.current.Store(winner.node.Load())
-		// The node may have answered other calls just after this response was due.
+		// Responses to other calls count only once this one was clearly overdue.
 		overdueAt := loser.started.Add(loser.wait + c.config.HedgeDelay/2)
 		c.nodes.markSilent(loser.node.Load(), loser.started, overdueAt)
 	}

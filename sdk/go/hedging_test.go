@@ -168,6 +168,7 @@ func TestCopiesOfStateChangeShareRequestID(t *testing.T) {
 		call(hedgingClient(t, Config{URLs: []string{node}, HedgeDelay: 50 * time.Millisecond}))
 		ids := sent("Boomerang-Request-Id")
 		equal(t, ids[1:3], []string{ids[0], ids[0]})
+		// Only the first call is a read.
 		equal(t, ids[0] == "", i == 0)
 		equal(t, seen[ids[0]], false)
 		seen[ids[0]] = true

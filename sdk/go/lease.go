@@ -217,7 +217,8 @@ func (b *logBuffer) write(data []byte, stderr bool) {
 	b.tail = append(b.tail, data[max(0, len(data)-logTailBytes):]...)
 	b.tail = b.tail[max(0, len(b.tail)-logTailBytes):]
 	wasDropping := b.dropping
-	if b.dropping = b.written-b.sent+int64(len(data)) > logPendingBytesMax; b.dropping {
+	b.dropping = b.written-b.sent+int64(len(data)) > logPendingBytesMax
+	if b.dropping {
 		if wasDropping {
 			return
 		}
@@ -311,6 +312,7 @@ func (l *Lease) callHandler(job *Job, steps []JobStep) (Value, error) {
 	return value, nil
 }
 
+// finish reports the attempt's outcome, and removes the lease from the worker.
 func (l *Lease) finish(result Value, err error, stack string) {
 	close(l.handled)
 	outcome, end := "complete", wireAttemptEnd{Token: l.token, Result: result}
@@ -414,7 +416,8 @@ func (l *Lease) warnIfStuck() {
 // stopIfDue stops the handler if a deadline has passed. It returns the time until the next one.
 func (l *Lease) stopIfDue() time.Duration {
 	// Leave the handler time to stop before the lease expires.
-	untilLost, untilTimeout := l.Remaining()-l.duration/10, l.timeout-time.Since(l.started)
+	untilLost := l.Remaining() - l.duration/10
+	untilTimeout := l.timeout - time.Since(l.started)
 	if untilTimeout <= 0 {
 		l.stop(ErrJobTimeout)
 	} else if untilLost <= 0 {
@@ -425,6 +428,7 @@ func (l *Lease) stopIfDue() time.Duration {
 
 func (l *Lease) heartbeatLoop() {
 	for {
+		// A third of the remaining lease, with a minimum so that heartbeats cannot spin.
 		interval := min(l.worker.config.HeartbeatInterval, max(l.Remaining()/3, l.duration/20))
 		earliest := time.Now().Add(min(interval, progressInterval))
 		select {

@@ -10,7 +10,7 @@ import (
 	"time"
 )
 
-// How long calls avoid a silent node.
+// How long calls avoid a silent node, which is one that has stopped responding.
 const avoidSilent = 10 * time.Second
 
 type node struct {
@@ -82,7 +82,12 @@ func (l *nodeList) next(previous *node, excluded ...*node) *node {
 	if len(allowed) == 0 {
 		return l.all[start%len(l.all)]
 	}
-	return allowed[max(0, slices.IndexFunc(allowed, func(n *node) bool { return !n.isSilent() }))]
+	for _, n := range allowed {
+		if !n.isSilent() {
+			return n
+		}
+	}
+	return allowed[0]
 }
 
 // failOver switches from a node that failed with err to the next, unless another call already did.

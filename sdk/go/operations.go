@@ -218,7 +218,9 @@ func (c *Client) Events(ctx context.Context, opts *EventsOptions) iter.Seq2[*Eve
 			}
 			after = page.Next
 		}
-		for state, stopped := c.newRetries(0), false; ; {
+		state := c.newRetries(0)
+		stopped := false
+		for {
 			state.node = c.nodes.current.Load()
 			connected, err := c.streamEvents(
 				ctx,
@@ -235,6 +237,7 @@ func (c *Client) Events(ctx context.Context, opts *EventsOptions) iter.Seq2[*Eve
 				return
 			}
 			if connected {
+				// Reset the retry deadline and the backoff.
 				node := state.node
 				state = c.newRetries(0)
 				state.node = node
@@ -286,6 +289,7 @@ func (c *Client) streamEvents(
 			fields[name] = strings.TrimSpace(value)
 			continue
 		}
+		// An empty line ends the event.
 		if data := []byte(fields["data"]); fields["event"] == "problem" {
 			problem := &Error{}
 			return true, cmp.Or(json.Unmarshal(data, &problem.Problem), error(problem))

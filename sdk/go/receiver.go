@@ -181,9 +181,11 @@ func verifyDelivery(keys [][]byte, header http.Header, body []byte) (*Delivery, 
 	scan("Attempt", "%d", &d.Attempt)
 	scan("Due", "%d", &due)
 	scan("Fence", "%d.%d", &d.Fence.Term, &d.Fence.Seq)
-	d.Due, d.Key = time.UnixMilli(due).UTC(), fmt.Sprintf("%s.%d", d.Task, d.Occurrence)
+	d.Due = time.UnixMilli(due).UTC()
+	d.Key = fmt.Sprintf("%s.%d", d.Task, d.Occurrence)
 	if id := text("Dead-Letter"); id != "" {
-		d.Key, d.DeadLetter = id, &DeadLetterCopy{ID: id, Error: text("Dead-Error")}
+		d.Key = id
+		d.DeadLetter = &DeadLetterCopy{ID: id, Error: text("Dead-Error")}
 		scan("Dead-Attempts", "%d", &d.DeadLetter.Attempts)
 	}
 	if invalid != "" {
@@ -384,7 +386,8 @@ func (s *memoryStore) Done(_ context.Context, delivery *Delivery, succeeded bool
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if entry := s.entries[delivery.Key]; entry != nil && entry.finished == nil {
-		entry.succeeded, entry.finished = succeeded, s.finished.PushBack(delivery.Key)
+		entry.succeeded = succeeded
+		entry.finished = s.finished.PushBack(delivery.Key)
 	}
 	for s.finished.Len() > s.size {
 		delete(s.entries, s.finished.Remove(s.finished.Front()).(string))

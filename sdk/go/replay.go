@@ -4,6 +4,13 @@ package boomerang
 //
 // A goroutine cannot continue past a step that is pending or will be retried. Once no other
 // goroutine runs a step, it gets ErrSuspended, and the attempt ends whatever the handler returns.
+// Two rules of docs/reference/job-steps.md apply:
+//
+//   - Retrying a failed job reopens a failed step, so that it runs again, unless the handler
+//     survived the failure: it recorded another step after seeing it. So a goroutine sees a failure
+//     only once the others are idle, and the failure that ends the job is recorded again.
+//   - A goroutine that reaches a step after the suspension wakes the job and raises its linger: how
+//     long later attempts stay idle before they suspend.
 
 import (
 	"bytes"
@@ -29,6 +36,7 @@ const (
 	patienceMax = 30 * time.Second
 	// On a test node, how long a slow goroutine has to reach its stored steps.
 	replayLinger = 3 * time.Second
+	lingerMargin = 250 * time.Millisecond
 )
 
 var (
@@ -67,19 +75,20 @@ type stepState struct {
 	idle     signal // Notified when a step leaves inFlight.
 	closed   bool   // The handler has returned.
 	parked   int    // The steps in inFlight that only wait for the others.
-	held     int    // The failures that wait for the other goroutines.
+	// The goroutines that have a failure to return, and wait for the others to be idle.
+	deferredFailures int
 	// When a step last began or ended.
-	active time.Time
+	activeAt time.Time
 	// The error of the first step that will be retried.
 	stepError error
 	// Why a step could not run or be stored. It ends the attempt, whatever the handler returns.
 	interruption error
 	// errStepPending, or the release of a snooze.
-	suspension error
-	suspended  time.Time
-	// The linger that a late step needs, and whether the report is past taking it.
-	wakeup   time.Duration
-	reported bool
+	suspension  error
+	suspendedAt time.Time
+	// The linger that a late step needs. Once the attempt is reported, it needs its own request.
+	wakeupLinger time.Duration
+	reported     bool
 }
 
 // openStep is a step that is absent or pending.
@@ -163,6 +172,7 @@ func resolve(
 			}
 		}
 		if kind == JobStepKindRun {
+			// Only a later attempt can end a pending run, so there is nothing to poll for.
 			patience = forever
 		}
 		if err := l.awaitOthers(steps, open, patience); err != errStillBusy {
@@ -191,8 +201,10 @@ func (l *Lease) awaitOthers(steps []*JobStep, open []*openStep, patience time.Du
 	s := &l.steps
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.parked += min(len(open), 1)
-	defer func() { s.parked -= min(len(open), 1) }()
+	if isInFlight := len(open) > 0; isInFlight {
+		s.parked++
+		defer func() { s.parked-- }()
+	}
 	if isPending {
 		s.stepError = cmp.Or(s.stepError, open[0].err)
 		// ErrSuspended would stop the other goroutines' steps, and an errgroup would hide their
@@ -201,15 +213,15 @@ func (l *Lease) awaitOthers(steps []*JobStep, open []*openStep, patience time.Du
 		if s.checkReplay() != nil {
 			linger = max(linger, replayLinger)
 		}
-		if !l.waitUntilIdle(linger, &s.held, patience) {
+		if !l.waitUntilIdle(linger, &s.deferredFailures, patience) {
 			return errStillBusy
 		}
 	} else {
-		// The other goroutines' steps would otherwise count as having survived the failure.
-		s.held++
+		// Failures do not wait for each other, hence the counter that stays 0.
+		s.deferredFailures++
 		l.waitUntilIdle(0, new(int), forever)
-		s.held--
-		s.active = time.Now()
+		s.deferredFailures--
+		s.activeAt = time.Now()
 	}
 	if cause := context.Cause(l.handlerCtx); cause != nil {
 		s.interruption = cmp.Or(s.interruption, cause)
@@ -223,7 +235,7 @@ func (l *Lease) awaitOthers(steps []*JobStep, open []*openStep, patience time.Du
 		return nil
 	}
 	if s.suspension == nil && !s.closed {
-		s.suspension, s.suspended = errStepPending, time.Now()
+		s.suspension, s.suspendedAt = errStepPending, time.Now()
 	}
 	return ErrSuspended
 }
@@ -279,22 +291,22 @@ func (l *Lease) fail(ctx context.Context, open *openStep, err error, retry *Retr
 	return nil
 }
 
-// waitUntilIdle waits until no step has run for quiet, and others is 0. It returns false if a step
-// is running after patience. The caller must hold the mutex of the steps.
-func (l *Lease) waitUntilIdle(quiet time.Duration, others *int, patience time.Duration) bool {
+// waitUntilIdle waits until no step has run for quiet, and *failures is 0. It returns false if a
+// step is running after patience. The caller must hold the mutex of the steps.
+func (l *Lease) waitUntilIdle(quiet time.Duration, failures *int, patience time.Duration) bool {
 	s := &l.steps
 	if !bytes.Contains(debug.Stack(), []byte("(*Lease).callHandler(")) {
-		// The handler has several goroutines.
+		// This is not the handler's own goroutine, so there are several.
 		quiet = max(quiet, quietPeriod)
 	}
 	started := time.Now()
 	for since := started; s.suspension == nil && !s.closed && l.handlerCtx.Err() == nil; {
-		if len(s.inFlight) > s.parked || *others > 0 {
+		if len(s.inFlight) > s.parked || *failures > 0 {
 			if time.Since(started) >= patience {
 				return false
 			}
 			quiet, since = max(quiet, quietPeriod), time.Now()
-		} else if min(time.Since(since), time.Since(s.active)) >= quiet {
+		} else if min(time.Since(since), time.Since(s.activeAt)) >= quiet {
 			break
 		}
 		s.mu.Unlock()
@@ -308,17 +320,17 @@ func (l *Lease) waitUntilIdle(quiet time.Duration, others *int, patience time.Du
 // The caller must hold the mutex of the steps.
 func (l *Lease) requestWakeup() {
 	s := &l.steps
-	// The node ignores a wait that is no longer than the last. A step that comes at once may only
-	// be reacting to ErrSuspended, and must not wake the job again and again.
-	lateness := time.Since(s.suspended)
-	s.wakeup = 4*lateness + 250*time.Millisecond
+	// Only a higher linger wakes the job. A step that comes at once may merely be reacting to
+	// ErrSuspended, so its linger does not build on the last, or the job would wake forever.
+	lateness := time.Since(s.suspendedAt)
+	s.wakeupLinger = 4*lateness + lingerMargin
 	if lateness > quietPeriod/2 {
-		s.wakeup += 2 * s.linger
+		s.wakeupLinger += 2 * s.linger
 	}
 	if !s.reported {
 		return
 	}
-	body := wireAttemptEnd{Token: l.token, Linger: s.wakeup}
+	body := wireAttemptEnd{Token: l.token, Linger: s.wakeupLinger}
 	go func() {
 		r := request{
 			method: http.MethodPost,
@@ -339,7 +351,7 @@ func (s *stepState) report() time.Duration {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.reported = true
-	return s.wakeup
+	return s.wakeupLinger
 }
 
 // storedFailure is the error of a step that has failed for the last time.
@@ -369,8 +381,7 @@ func failedSteps(err error) (steps []*openStep) {
 	return steps
 }
 
-// reopenFailures records the failures that end the job again. Other steps may have followed them,
-// but a retry of the job must reopen them.
+// reopenFailures records the failures in err again, so that a retry of the job reopens them.
 func (l *Lease) reopenFailures(err error) {
 	if steps := failedSteps(err); len(steps) > 0 {
 		if err := l.record(steps, make([]*JobStep, 1)); err != nil {
@@ -430,7 +441,7 @@ func (l *Lease) begin(key stepName, count int) (steps []*JobStep, open []*openSt
 			})
 		}
 	}
-	s.active = time.Now()
+	s.activeAt = time.Now()
 	if len(open) > 0 {
 		s.inFlight[key] = true
 	}
@@ -452,7 +463,7 @@ func (s *stepState) end(key stepName) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	delete(s.inFlight, key)
-	s.active = time.Now()
+	s.activeAt = time.Now()
 	s.idle.notify()
 }
 
@@ -487,16 +498,17 @@ func (l *Lease) settle(err error) error {
 	s.close(l.handlerCtx)
 	s.mu.Lock()
 	defer s.mu.Unlock()
+	isComplete := err == nil && s.suspension == nil
+	hasPendingStep := s.suspension == errStepPending
 	switch {
 	case s.interruption != nil:
 		return s.interruption
 	case len(s.inFlight) > 0 && err == nil:
 		// The stop has ended the wait for these steps.
 		return context.Cause(l.handlerCtx)
-	case s.stepError != nil &&
-		(err == nil && s.suspension == nil || s.suspension == errStepPending):
+	case s.stepError != nil && (isComplete || hasPendingStep):
 		return s.stepError
-	case err == nil && s.suspension == nil, s.suspension == errStepPending && isOnlySuspension(err):
+	case isComplete, hasPendingStep && isOnlySuspension(err):
 		return s.checkReplay()
 	case s.suspension != nil && isOnlySuspension(err):
 		return nil

@@ -32,7 +32,8 @@ type object = map[string]any
 
 func TestScenarios(t *testing.T) {
 	t.Parallel()
-	files, count := os.DirFS("../scenarios"), 0
+	files := os.DirFS("../scenarios")
+	count := 0
 	check(fs.WalkDir(files, ".", func(name string, _ fs.DirEntry, err error) error {
 		if strings.HasSuffix(name, ".json") {
 			count++
@@ -56,7 +57,7 @@ type scenario struct {
 	t          *testing.T
 	config     Config
 	cluster    *testCluster
-	clients    map[any]*Client
+	clients    map[any]*Client // By a step's "as". Nil is the administrator.
 	variables  map[string]string
 	deliveries chan *Delivery
 
@@ -168,6 +169,7 @@ var variable = regexp.MustCompile(`\{+\w+\}`)
 func (s *scenario) run(text string) error {
 	text = variable.ReplaceAllStringFunc(text, func(name string) string {
 		if strings.HasPrefix(name, "{{") {
+			// A reference in a workflow.
 			return name
 		}
 		quoted := must(json.Marshal(s.variables[strings.Trim(name, "{}")]))

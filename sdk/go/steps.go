@@ -207,15 +207,16 @@ func stepResult[T any](step *JobStep) (result T, err error) {
 			},
 		)
 	}
-	if step.Kind == JobStepKindRun && bytes.ContainsRune(step.Result.json, '{') {
+	mayHaveFields := bytes.ContainsRune(step.Result.json, '{')
+	if step.Kind == JobStepKindRun && mayHaveFields {
 		// The same code wrote this result, so an unknown field has been renamed or removed since.
 		decoder := json.NewDecoder(bytes.NewReader(step.Result.json))
 		decoder.DisallowUnknownFields()
 		err = decoder.Decode(&result)
 		// If the result has more keys when it is encoded again, a field has been added.
 		keyEnd := []byte(`":`)
-		again, _ := marshal(result)
-		if err == nil && bytes.Count(again, keyEnd) > bytes.Count(step.Result.json, keyEnd) {
+		reencoded, _ := marshal(result)
+		if err == nil && bytes.Count(reencoded, keyEnd) > bytes.Count(step.Result.json, keyEnd) {
 			err = fmt.Errorf("%T has a new field without the JSON tag omitzero", result)
 		}
 	} else {

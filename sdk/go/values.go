@@ -175,7 +175,9 @@ func (d *duration) UnmarshalText(text []byte) error {
 	*d = 0
 	for i, unit := range durationUnits {
 		count, _ := strconv.ParseInt(string(counts[i+1]), 10, 64)
-		*d += duration(min(count, int64(forever-time.Duration(*d))/int64(unit))) * duration(unit)
+		// Saturate instead of overflowing.
+		countMax := int64(forever-time.Duration(*d)) / int64(unit)
+		*d += duration(min(count, countMax)) * duration(unit)
 	}
 	return nil
 }

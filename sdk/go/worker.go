@@ -1,5 +1,9 @@
 package boomerang
 
+// The worker claims jobs with long polls and, while it is busy, with its reports: the request that
+// reports a finished job also claims its replacement. So the worker polls only when the queues
+// could not fill every slot.
+
 import (
 	"cmp"
 	"context"
@@ -261,6 +265,7 @@ func (w *Worker) awaitShutdown() {
 		case idle:
 			return
 		case deadline.IsZero() || giveUp != nil:
+			// The grace period has no end, or is already over.
 		case time.Now().Before(deadline):
 			graceEnded = time.After(time.Until(deadline))
 		default:
@@ -364,7 +369,10 @@ func (w *Worker) heartbeat() error {
 		return err
 	}
 	// A drain without Terminate needs no handling: claims return no jobs while it lasts.
-	w.update(func() { w.registered, w.stopping = true, w.stopping || instructions.Terminate })
+	w.update(func() {
+		w.registered = true
+		w.stopping = w.stopping || instructions.Terminate
+	})
 	select {
 	case <-w.ready:
 	default:

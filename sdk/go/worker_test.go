@@ -23,11 +23,9 @@ func startWorker(
 	handler Handler,
 	jobs ...NewJob,
 ) (ids []string, stop func() error) {
-	config.Queues, config.PollWait, config.Handlers = []string{
-		rand.Text(),
-	}, 100*time.Millisecond, map[string]Handler{
-		"": handler,
-	}
+	config.Queues = []string{rand.Text()}
+	config.PollWait = 100 * time.Millisecond
+	config.Handlers = map[string]Handler{"": handler}
 	for i := range jobs {
 		jobs[i].Queue = config.Queues[0]
 	}
@@ -88,7 +86,8 @@ func TestReportsClaimReplacementsWithinConcurrency(t *testing.T) {
 }
 
 func TestCancelledRunGivesGraceThenReleases(t *testing.T) {
-	client, started := newClient(t, Config{}), make(chan struct{})
+	client := newClient(t, Config{})
+	started := make(chan struct{})
 	ids, stop := startWorker(
 		t,
 		client,
@@ -110,6 +109,7 @@ func TestCancelledRunGivesGraceThenReleases(t *testing.T) {
 
 func TestMisbehavingHandlerFailsOnlyItsJob(t *testing.T) {
 	client := newClient(t, Config{})
+	// Each job's name is also part of the error that it must end with.
 	var jobs []NewJob
 	for _, name := range []string{"exited", "nil pointer", "cannot be stored", "éé"} {
 		jobs = append(jobs, NewJob{Name: name, Retry: &RetryPolicy{Attempts: 1}})
@@ -139,7 +139,8 @@ func TestMisbehavingHandlerFailsOnlyItsJob(t *testing.T) {
 }
 
 func TestLongLogIsStoredInOrder(t *testing.T) {
-	client, want := newClient(t, Config{}), strings.Repeat("größer\n", 40_000)
+	client := newClient(t, Config{})
+	want := strings.Repeat("größer\n", 40_000)
 	ids, _ := startWorker(
 		t,
 		client,

@@ -28,6 +28,7 @@ Action = dict[str, Any]
 
 JOB_ATTEMPTS = 4
 RETRY = {"attempts": JOB_ATTEMPTS, "backoff": "fixed", "interval": "10ms"}
+# As a step's `fails`, which is how many of its calls fail.
 ALWAYS = 1_000
 BATCH_RUNS = 200
 JOB_TIMEOUT_SECONDS = 5
@@ -36,7 +37,8 @@ JOB_TIMEOUT_SECONDS = 5
 KILL_HEARTBEAT_SECONDS = 4
 # How long a batch may go without a step or a finished job.
 STALL_SECONDS = 60
-# These hit all jobs of a batch at once, when each has reached its point.
+# A "way" is a kind of interruption, and a run's "point" is the step during which it happens.
+# These ways hit all jobs of a batch at once, when each has reached its point.
 BATCH_WAYS = ["deploy", "kill", "node_kill"]
 POINT_WAYS = ["fail", "cancel", "lose_lease", "timeout", *BATCH_WAYS]
 WAYS = ["none", "replay", *POINT_WAYS]
@@ -132,6 +134,7 @@ class Model:
         self.seed = seed
         generator = Generator(seed)
         self.program = generator.program()
+        # Some programs end with a failure that nothing catches.
         if seed % 8 == 0:
             self.program.append(generator.failing_step())
         self.steps: dict[str, Action] = {}
@@ -220,9 +223,9 @@ class Run:
             is_unbounded = self.way in ("timeout", "kill") or (
                 self.way == "cancel" and model.steps[key]["fails"]
             )
-            if repeats < 0 or (
-                repeats > (self.way not in ("none", "replay", "fail")) and not is_unbounded
-            ):
+            # The other ways interrupt a step before it is recorded, so it may run once more.
+            repeats_max = 0 if self.way in ("none", "replay", "fail") else 1
+            if repeats < 0 or (repeats > repeats_max and not is_unbounded):
                 return f"step {key} ran {count} times, instead of {model.calls_of(key)}"
         return None
 
@@ -298,11 +301,12 @@ class Batch:
         self.way = runs[0].way
         self.command = command
         self.log = open(f"{directory}/log", "a+")
-        self.node = Node(f"{directory}/data", ["--replay-steps"] * (self.way == "replay"), self.log)
+        flags = ["--replay-steps"] if self.way == "replay" else []
+        self.node = Node(f"{directory}/data", flags, self.log)
         self.workers: list[subprocess.Popen[str]] = []
         self.lock = threading.Lock()
         # Each lets a step function return.
-        self.held: list[Callable[[], None]] = []
+        self.delayed_responses: list[Callable[[], None]] = []
         self.created = threading.Event()
         self.error: Optional[Exception] = None
         self.progress_at = time.monotonic()
@@ -342,12 +346,13 @@ class Batch:
         self.progress_at = time.monotonic()
         run.calls.append(key)
         # A card that was declined works after a manual retry, so that a reopened failure shows.
-        fails = run.calls.count(key) <= step["fails"] and not (
+        works_again = (
             run.is_retried
             and run.point
             and key in run.model.earlier[run.point]
             and self.way == "fail"
         )
+        fails = run.calls.count(key) <= step["fails"] and not works_again
         if "signals" in step and not fails:
             self.node.call(
                 "POST",
@@ -374,7 +379,7 @@ class Batch:
                 )
 
         if is_point and self.way in BATCH_WAYS:
-            self.held.append(respond)
+            self.delayed_responses.append(respond)
         elif is_point and self.way == "timeout":
             threading.Timer(JOB_TIMEOUT_SECONDS, respond).start()
         else:
@@ -394,8 +399,8 @@ class Batch:
             self.start_worker()
             # The worker needs a moment to stop its handlers. If it is slower, they just continue.
             time.sleep(0.5)
-        while self.held:
-            self.held.pop()()
+        while self.delayed_responses:
+            self.delayed_responses.pop()()
         if self.way == "node_kill":
             self.node.start()
 
@@ -424,14 +429,10 @@ class Batch:
             if self.workers[-1].poll() is not None:
                 self.log.seek(0)
                 sys.exit(f"the worker has exited:\n{self.log.read()[-5000:]}")
-            if self.held and all(run.is_interrupted for run in unfinished.values()):
+            if self.delayed_responses and all(run.is_interrupted for run in unfinished.values()):
                 self.interrupt_all()
-            listed = {
-                job["id"]
-                for job in self.node.call("GET", "jobs?top_level=true&finished=false&limit=1000")[
-                    "jobs"
-                ]
-            }
+            page = self.node.call("GET", "jobs?top_level=true&finished=false&limit=1000")
+            listed = {job["id"] for job in page["jobs"]}
             for id in set(unfinished) - listed:
                 if self.on_end(unfinished[id], self.node.call("GET", f"jobs/{id}")):
                     del unfinished[id]
@@ -453,13 +454,10 @@ class Batch:
             run.is_retried = True
             self.node.call("POST", f"jobs/{run.job}/retry")
             return False
-        run.outcome = (
-            job["last_attempt"].get("result")
-            if job["state"] == "succeeded"
-            else "failed"
-            if "declined" in error
-            else [job["state"], error]
-        )
+        if job["state"] == "succeeded":
+            run.outcome = job["last_attempt"].get("result")
+        else:
+            run.outcome = "failed" if "declined" in error else [job["state"], error]
         return True
 
     def describe(self, job_id: str) -> Any:

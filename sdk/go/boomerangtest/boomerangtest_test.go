@@ -127,6 +127,7 @@ func TestAppSleepsAndRunsSchedulesOnVirtualClock(t *testing.T) {
 		t.Fatal(err)
 	}
 	node.Advance(16 * day)
+	// The schedule has ticked on two Mondays before the call.
 	if count, err := boomerangtest.Result(node, handle); count != 3 || err != nil {
 		t.Fatalf("expected the third tick, got %d, %v", count, err)
 	}

@@ -74,6 +74,7 @@ def error_of(job: JobHandle[Any]) -> str:
 
 
 async def until_suspending(ctx: AsyncContext) -> None:
+    """Waits until another branch has recorded a pending step."""
     while not any(step["state"] == "pending" for step in ctx._stored.values()):
         await asyncio.sleep(0.001)
 

@@ -212,6 +212,7 @@ def test_non_idempotent_request_is_not_retried_if_outcome_is_unknown(sleeps: lis
 def test_error_is_raised_when_retries_time_out(
     results: list[MockResult], error: type[BoomerangError], monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    # The first backoff moves the clock to just before the call's deadline.
     now = [0.0]
     monkeypatch.setattr(time, "monotonic", lambda: now[0])
     monkeypatch.setattr(time, "sleep", lambda _: now.__setitem__(0, 9.99))
@@ -264,6 +265,7 @@ def test_generated_keys_change_their_slot_after_50_ms_or_1000_keys(
 
     now = time.monotonic()
     monkeypatch.setattr(time, "monotonic", lambda: now)
+    # The slots must cover each quarter of the 4,096.
     quarters = set()
     for _ in range(200):
         now += 0.051

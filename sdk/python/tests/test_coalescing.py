@@ -83,6 +83,7 @@ async def turns() -> None:
 
 @pytest.fixture
 def patient(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Makes a batch wait for a request slot, however slow the requests ahead of it are."""
     for module in (_coalescer, _coalescer_async):
         monkeypatch.setattr(module, "_SLOT_WAIT_MAX", 600)
 
@@ -277,7 +278,9 @@ def test_threads_share_a_request_and_survive_its_senders_interruption(
         return send()
 
     client: Any = intercepted(Boomerang(busy_node, **ADMIN), intercept)
-    queue, calls = str(uuid.uuid4()), []
+    queue = str(uuid.uuid4())
+    calls = []
+    # Two calls fill the request slots. The third opens a batch, and sends it for the last three.
     with client, ThreadPoolExecutor(5) as threads:
         for _ in range(5):
             calls.append(threads.submit(client.create_job, queue=queue))
@@ -317,7 +320,8 @@ def test_create_jobs_keeps_input_order_across_queues(busy_node: str) -> None:
 @pytest.mark.usefixtures("patient")
 @pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
 def test_forked_child_does_not_join_its_parents_batch(busy_node: str) -> None:
-    parent, released = os.getpid(), threading.Event()
+    parent = os.getpid()
+    released = threading.Event()
 
     def hold_in_parent(_: httpx.Request, send: Callable[[], Any]) -> Any:
         assert os.getpid() != parent or released.wait(TIMEOUT)

@@ -259,6 +259,7 @@ def test_budget_limits_hedges_when_every_node_is_slow(harness: Harness) -> None:
         for call in [harness.start(client.get_clock) for _ in range(30)]:
             call.result()
     hedges = sum(len(server.requests) for server in servers) - 300
+    # The budget starts with 20 tokens, and gains 0.1 per call.
     assert 20 < hedges <= 20 + 300 * 0.1
 
 
@@ -347,6 +348,7 @@ def test_waits_lengthen_with_their_number_and_leave_a_silent_node(harness: Harne
         for request in silent.requests
         if "=0ms" not in request.path
     )
+    # A poll lasts 10 ms for each wait in progress, and at least 1 s. The last is the one of 1 h.
     assert waits[0] == 1_000 < waits[-2] <= 1_500
 
 
@@ -369,6 +371,7 @@ def test_claim_is_repeated_from_its_first_unknown_outcome(harness: Harness) -> N
 @pytest.mark.parametrize("addresses", [1, 2])
 def test_only_a_confirmed_rejection_ends_a_worker(harness: Harness, addresses: int) -> None:
     rejection = problem("unauthorized", 1)
+    # One rejection fewer than confirms it: three do on one address, and one from each of two.
     replies = [rejection] * (3 - addresses) + [IDLE]
     servers = [
         harness.serve(lambda _: replies.pop(0) if replies else rejection) for _ in range(addresses)

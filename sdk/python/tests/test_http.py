@@ -41,7 +41,9 @@ class Server(socketserver.ThreadingTCPServer):
 
     def __init__(self, responses: list[bytes], tls: Optional[ssl.SSLContext], tunnel: bool) -> None:
         super().__init__(("127.0.0.1", 0), socketserver.BaseRequestHandler)
-        self.responses, self.tls, self.tunnel = responses, tls, tunnel
+        self.responses = responses
+        self.tls = tls
+        self.tunnel = tunnel
         self.url = (
             f"{'https' if tls and not tunnel else 'http'}://127.0.0.1:{self.server_address[1]}"
         )

@@ -135,10 +135,8 @@ def run_step(
     deadline = time.monotonic() + within
     while True:
         try:
-            client, arguments = (
-                clients[step.get("as", "admin")],
-                substitute(step.get("with", {}), variables),
-            )
+            client = clients[step.get("as", "admin")]
+            arguments = substitute(step.get("with", {}), variables)
             if step["do"] == "events":
                 result = {
                     "expect": to_api_json(

@@ -26,7 +26,8 @@ class Harness:
     """Runs a worker whose handler sleeps for `payload` seconds, and records what it does."""
 
     def __init__(self, node: str, is_async: bool) -> None:
-        self.node, self.is_async = node, is_async
+        self.node = node
+        self.is_async = is_async
         self.client = Boomerang(node, **ADMIN)
         self.queue = str(uuid.uuid4())
         self.requests: list[tuple[str, Any]] = []
@@ -69,6 +70,7 @@ class Harness:
         return [self.client.get_job(item.id) for item in created]
 
     def intercept(self, request: httpx.Request, send: Callable[[], Any]) -> Any:
+        # `/v1/workers/ID/report` becomes `workers/report`.
         action = "/".join(request.url.path.split("/")[2::2])
         self.requests.append((action, json.loads(request.content or "null")))
         if action == "workers/report" and self.reject_reports:

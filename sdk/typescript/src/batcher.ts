@@ -35,6 +35,7 @@ export class Batcher<Item extends { json: string }> {
 
   add(item: Item): void {
     this.#waiting.push(item);
+    // At the limit of requests, a flush is needed only to start the stall timer.
     if (this.#inFlight.size < IN_FLIGHT_MAX || this.#stallTimer === undefined) this.#schedule();
   }
 
@@ -71,7 +72,8 @@ export class Batcher<Item extends { json: string }> {
 
   #takeBatch(): Item[] {
     const waiting = this.#waiting;
-    // Callers that wait for their results would otherwise move in lockstep, in a single batch.
+    // Halve the first batch, so that two are in flight. Callers that wait for their results would
+    // otherwise keep sharing a single one.
     const share =
       !this.#inFlight.size && waiting.length >= HALVE_ITEMS_MIN
         ? Math.ceil(waiting.length / 2)

@@ -115,7 +115,7 @@ import {
 
 type Wire = components["schemas"];
 
-/** A silent node is noticed only when a long poll is overdue, so long polls are short. */
+/** A hung node is noticed only when a long poll is overdue, so long polls are short. */
 const LONG_POLL_MIN_MS = 1_000;
 /** Limits a client with many waits to about 100 long polls a second. */
 const LONG_POLL_MS_PER_WAIT = 10;
@@ -1050,7 +1050,8 @@ export class Boomerang {
     if (isKey(id)) id = (await this.getJob(id, { ...call, queue })).id;
     const query = { claim, offset: 0 };
     // Each stream needs its own decoder, because a chunk can end in the middle of a character.
-    const [out, err] = [new TextDecoder(), new TextDecoder()];
+    const stdoutDecoder = new TextDecoder();
+    const stderrDecoder = new TextDecoder();
     for (;;) {
       const wait = follow ? this.#longPollWait() : 0;
       const page = await this.#send<Wire["JobLog"]>("GET", `${pathTo("jobs", id)}/logs`, {
@@ -1060,7 +1061,8 @@ export class Boomerang {
       });
       for (const { text, text_base64: base64, stderr = false } of page.chunks) {
         const data = base64 ? fromBase64(base64) : new TextEncoder().encode(text ?? "");
-        yield { text: (stderr ? err : out).decode(data, { stream: true }), stderr };
+        const decoder = stderr ? stderrDecoder : stdoutDecoder;
+        yield { text: decoder.decode(data, { stream: true }), stderr };
       }
       if (page.ended || !(follow || page.chunks.length)) return;
       if (page.claim) [query.claim, query.offset] = [page.claim, page.next_offset];
@@ -1409,10 +1411,8 @@ export class Boomerang {
     const { all, dryRun, wait = true, signal } = checkCall(options, "all", "dryRun", "wait");
     const wire = filterToWire(filter);
     if (typeof wire["label"] === "string") wire["label"] = [wire["label"]];
-    const [body, headers] = [
-      { filter: wire, all, dry_run: dryRun },
-      { "Idempotency-Key": randomKey() },
-    ];
+    const body = { filter: wire, all, dry_run: dryRun };
+    const headers = { "Idempotency-Key": randomKey() };
     let change = parseBulkChange(
       await this.#send("POST", path, { signal, body, headers, idempotent: true }),
     );
@@ -1488,6 +1488,7 @@ export class Boomerang {
   async #send<T>(method: string, path: string, request: RequestOptions): Promise<T> {
     const { query, claim, wait = 0, singleAttemptTimeout } = request;
     const isStateChange = changesState(method, path);
+    // The server executes all requests with one ID at most once, so they are safe to repeat.
     const requestId = isStateChange ? randomKey() : claim?.id;
     const idempotent = request.idempotent || method === "GET" || requestId !== undefined;
     const retries =
@@ -1510,6 +1511,7 @@ export class Boomerang {
         ? request.body
         : JSON.stringify(request.body);
     const { traceparent = activeTraceparent(this[OPENTELEMETRY]) } = request;
+    // Makes one attempt. It sends again after a redirect, and once after a rejected key.
     const send = async (attempt: NodeAttempt): Promise<T> => {
       for (let hasRenewedKey = false; ; attempt.timeout = retries.timeout) {
         let headers = this.#renewableKey ? await this.#renewableKey.headers() : this.#headers;
@@ -1526,17 +1528,18 @@ export class Boomerang {
         if (requestId) headers = { ...headers, "Boomerang-Request-Id": requestId };
         if (claim?.isRepeat) headers["Boomerang-Repeat"] = "true";
         const { url } = attempt.node;
+        // A hedge, or the repeat of a claim, asks the node not to wait.
         const sentTarget =
           attempt.wait < wait
             ? target.replace(/([?&]wait=)\w+/, (_, name) => `${name}0ms`)
             : target;
-        // The transport would resend a claim without marking it as a repeat.
         const response = await this.#transport.send({
           method,
           url,
           target: sentTarget,
           headers,
           body,
+          // The transport would resend a claim without marking it as a repeat.
           idempotent: idempotent && !claim,
           attempt,
         });

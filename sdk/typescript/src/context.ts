@@ -1,4 +1,14 @@
 // The context of a typed job's handler: durable steps, sleeps, waits and child jobs.
+//
+// A "call" is one use of `step`, `sleep`, `wait` or `call*`. A "branch" is one of the handler's
+// concurrent chains of calls. `Attempt` follows two rules of docs/reference/job-steps.md:
+//
+// - Retrying a failed job reopens a failed step, so that it runs again, unless the handler survived
+//   the failure: it recorded another step after seeing it. So a branch sees a failure only once the
+//   other branches are idle, and the failure that ends the job is recorded again, which reopens it.
+// - The SDK cannot see a branch that awaits something other than a call. If one reaches a step
+//   after the job was suspended, it wakes the job and raises its `linger`: how long later attempts
+//   stay idle before they suspend.
 import { utf8Length } from "./bytes.js";
 import { CHILD_OPTIONS, type ChildOptions, type JobDefinition, newJob } from "./definition.js";
 import { InvalidRequest } from "./errors.js";
@@ -22,12 +32,15 @@ import { type Duration, durationToWire, toMillis } from "./times.js";
 
 /** Keeps a request with many calls below the server's limit for a request body. */
 const CALLS_BYTES_MAX = 500_000;
-/** Where nested steps cannot be detected, a step that delays a suspension this long is reported. */
+/** Without `platform.scope`, a step that delays a suspension this long is reported as nested. */
 const NESTING_WARNING_MS = 60_000;
 /** On a test node, how long a slow branch has to reach its stored steps. */
 const REPLAY_LINGER_MS = 3_000;
-/** The result of an operation whose step has not ended. */
+const LINGER_MARGIN_MS = 100;
+/** Returned by a call's operation if its step has not ended. */
 const PENDING = Symbol("pending");
+/** Thrown by a call's operation if the attempt ended before the call. */
+const TOO_LATE = Symbol("too late");
 
 export interface WaitOptions<Payload, Parsed> {
   /** A duration, or the time at which to give up. Default: none. */
@@ -140,12 +153,6 @@ export class ChildFailed extends StepFailed {
 /** Applies the enqueue middleware to jobs, and passes them on to `send`. */
 export type Submit = <T>(jobs: NewJob[], send: (jobs: NewJob[]) => Promise<T>) => Promise<T>;
 
-interface Uses {
-  count: number;
-  unsettled: number;
-  turn: object;
-}
-
 export const permanentFailure = (message: string) => new JobFailure(message, { permanent: true });
 
 const keyOf = ({ kind, name, occurrence }: StepId) => `${kind} ${occurrence} ${name}`;
@@ -167,7 +174,59 @@ function decodeStep<T>(schema: Schema<unknown, T> | undefined, step: JobStep): T
   );
 }
 
-/** The promise of a context call. It reports how it is used, and is never unhandled. */
+/** The uses of one kind and name of step in this attempt. */
+interface Uses {
+  count: number;
+  /** How many of them have a promise that has not settled. */
+  unsettled: number;
+  lastTurn: object;
+}
+
+/**
+ * Numbers the steps that share a kind and name. A "turn" is one run of synchronous code. Steps that
+ * start in one turn, as from `items.map`, or after the previous one has settled, have the same
+ * order in every attempt. Any others belong to concurrent branches, and get no number.
+ */
+class StepNumbering {
+  readonly #uses = new Map<string, Uses>();
+  #usesOfNewestCall: Uses[] = [];
+  /** Identifies the current turn, once it has numbered a step. */
+  #turn: object | undefined;
+
+  /** Assigns the next steps to a new call. Returns a function that marks them as settled. */
+  beginCall(): () => void {
+    const usesOfCall: Uses[] = (this.#usesOfNewestCall = []);
+    return () => {
+      for (const uses of usesOfCall) uses.unsettled -= 1;
+    };
+  }
+
+  /** Returns the step's occurrence, or `undefined` if a concurrent branch uses its name. */
+  next(kind: StepId["kind"], name: string): number | undefined {
+    if (!this.#turn) {
+      this.#turn = {};
+      void Promise.resolve().then(() => (this.#turn = undefined));
+    }
+    const key = `${kind} ${name}`;
+    const uses = this.#uses.get(key) ?? { count: 0, unsettled: 0, lastTurn: this.#turn };
+    if (uses.unsettled && uses.lastTurn !== this.#turn) return undefined;
+    uses.count += 1;
+    uses.unsettled += 1;
+    uses.lastTurn = this.#turn;
+    this.#uses.set(key, uses);
+    this.#usesOfNewestCall.push(uses);
+    return uses.count;
+  }
+
+  hasReached({ kind, name, occurrence }: StepId): boolean {
+    return occurrence <= (this.#uses.get(`${kind} ${name}`)?.count ?? 0);
+  }
+}
+
+/**
+ * The promise of a call. It reports when it is awaited, and each pair of callbacks that `then`
+ * receives. Its rejection never counts as unhandled.
+ */
 class StepPromise<T> extends Promise<T> {
   isAwaited = false;
   readonly resolve: (value: T) => void;
@@ -198,6 +257,7 @@ class StepPromise<T> extends Promise<T> {
   }
 
   reject(error: unknown): void {
+    // This `catch` reads `constructor` too, but must not count as awaiting.
     this.#isObserving = false;
     this.catch(() => {});
     this.#isObserving = true;
@@ -230,34 +290,39 @@ export class Attempt implements JobContext {
   readonly #lease: ActiveLease;
   readonly #submit: Submit;
   readonly #stored = new Map<string, JobStep>();
-  readonly #cleanUps: (() => unknown)[] = [];
-  /** For each kind and name: its uses, how many have not settled, and the turn of the last one. */
-  readonly #uses = new Map<string, Uses>();
-  /** The uses of the call that is starting. */
-  #starting: Uses[] = [];
-  /** Identifies the current run of synchronous code, once it has used a step. */
-  #turn: object | undefined;
-  #lastCallback: Function | undefined;
-  /** The calls that are pending or have failed. */
-  readonly #pending: StepPromise<any>[] = [];
-  readonly #failed: { promise: StepPromise<any>; error: unknown }[] = [];
-  /** Each passes stored failures on to a branch. */
-  readonly #held: (() => void)[] = [];
-  /** The number of calls that are running or being recorded. */
-  #active = 0;
-  #onIdle: (() => void) | undefined;
+  readonly #numbering = new StepNumbering();
+
+  // The calls, by state.
+  /** How many are running or being recorded. */
+  #activeCalls = 0;
+  readonly #pendingCalls: StepPromise<any>[] = [];
+  readonly #failedCalls: { promise: StepPromise<any>; error: unknown }[] = [];
+  /** Each settles a call that has a stored failure. They run one by one, when no call is active. */
+  readonly #deferredFailures: (() => void)[] = [];
+
+  // Suspension.
   #suspensionTimer: ReturnType<typeof setTimeout> | undefined;
+  /** Makes `run` stop waiting for the handler, as if it had thrown `reason`. */
+  #abandonHandler!: (reason: unknown) => void;
+  #suspendedAt = 0;
+
+  // Detection of misuse.
   /** The step whose function is on the call stack. */
   #executing: StepId | undefined;
-  #suspend!: (reason: unknown) => void;
-  #suspendedAt = 0;
+  #lastThenCallback: Function | undefined;
+
+  // Outcomes that apply even if the handler returns normally, highest priority first.
+  /** A misuse, or why a step could not run or be recorded. */
+  #fatalError: unknown;
+  #snooze: JobRelease | undefined;
   /** The error of the first step that will be retried. */
   #stepError: { error: unknown } | undefined;
-  #snooze: JobRelease | undefined;
-  /** A mistake, or why a step could not run or be recorded. Catching it has no effect. */
-  #fatalError: unknown;
-  #isCleanedUp = false;
+
+  // The end of the attempt.
   #ending: "returned" | "threw" | "suspended" | undefined;
+  #onNoActiveCalls: (() => void) | undefined;
+  readonly #cleanUps: (() => unknown)[] = [];
+  #hasStartedCleanUp = false;
 
   constructor(lease: ActiveLease, steps: readonly JobStep[], submit: Submit) {
     this.job = lease.job;
@@ -284,7 +349,7 @@ export class Attempt implements JobContext {
 
   // These are arrow functions so that a handler can destructure its context.
   readonly step: JobContext["step"] = (name, run, options = {}) =>
-    this.#start(async (failures) => {
+    this.#startCall(async (failures) => {
       checkOptions(options, "result", { retry: known.Retry });
       const id = this.#nextId("run", name);
       const thrown = this.#outcome(id) ? undefined : await this.#execute(id, run, options.retry);
@@ -296,15 +361,17 @@ export class Attempt implements JobContext {
     });
 
   readonly sleep: JobContext["sleep"] = (until, options = {}) =>
-    this.#start(async () => {
+    this.#startCall(async () => {
       const { name = "sleep" } = checkOptions(options, "name");
-      return (await this.#timed(this.#nextId("sleep", name), until, "sleep")) ? undefined : PENDING;
+      return (await this.#sleepOrWait(this.#nextId("sleep", name), until, "sleep"))
+        ? undefined
+        : PENDING;
     });
 
   readonly wait = (name: string, options: WaitOptions<unknown, unknown> = {}): Promise<any> =>
-    this.#start(async () => {
+    this.#startCall(async () => {
       const { timeout, payload } = checkOptions(options, "timeout", "payload");
-      const step = await this.#timed(this.#nextId("wait", name), timeout, "timeout");
+      const step = await this.#sleepOrWait(this.#nextId("wait", name), timeout, "timeout");
       if (!step) return PENDING;
       return step.state === "timed_out" ? undefined : { payload: await decodeStep(payload, step) };
     });
@@ -320,7 +387,7 @@ export class Attempt implements JobContext {
 
   readonly defer: JobContext["defer"] = (cleanUp) => {
     // A branch that is late may have acquired something after the attempt ended.
-    if (this.#cleanUps.push(cleanUp) === 1 && this.#isCleanedUp) void this.#cleanUp();
+    if (this.#cleanUps.push(cleanUp) === 1 && this.#hasStartedCleanUp) void this.#cleanUp();
   };
 
   readonly snooze: JobContext["snooze"] = (delay, options = {}) => {
@@ -334,7 +401,7 @@ export class Attempt implements JobContext {
     let thrown: { error: unknown } | undefined;
     try {
       result = await new Promise((resolve, reject) => {
-        this.#suspend = reject;
+        this.#abandonHandler = reject;
         const wakeIfLate = () => this.#ending === "suspended" && this.#wake();
         Promise.resolve(handler()).then(resolve, reject).then(wakeIfLate);
       });
@@ -343,26 +410,31 @@ export class Attempt implements JobContext {
     }
     this.#ending ??= thrown ? "threw" : "returned";
     clearTimeout(this.#suspensionTimer);
-    if (this.#active && !this.stopped) {
+    if (this.#activeCalls && !this.stopped) {
       await new Promise<void>((resolve) => {
-        this.#onIdle = resolve;
+        this.#onNoActiveCalls = resolve;
         this.signal.addEventListener("abort", () => resolve());
       });
     }
-    this.#isCleanedUp = true;
+    this.#hasStartedCleanUp = true;
     if (this.#cleanUps.length) await this.#cleanUp();
-    const escaped =
+    const stepsToReopen =
       thrown?.error instanceof Error &&
       (failedSteps.get(thrown.error) ?? failedSteps.get(thrown.error.cause as Error));
-    // Other steps may have followed this failure, but a retry of the job must reopen it.
-    if (escaped && !this.#fatalError)
+    if (stepsToReopen && !this.#fatalError)
       await this.#record(
-        escaped[0]!,
-        escaped.map((id) => JSON.stringify(id)),
+        stepsToReopen[0]!,
+        stepsToReopen.map((id) => JSON.stringify(id)),
       );
+    this.#throwUnlessComplete(thrown);
+    return result;
+  }
+
+  /** Throws the attempt's outcome, unless the job is complete. `thrown` is the handler's error. */
+  #throwUnlessComplete(thrown: { error: unknown } | undefined): void {
     if (this.#fatalError) throw this.#fatalError;
-    const unreached =
-      (!thrown || thrown.error instanceof Suspended) && !this.#snooze && this.#unreachedStep();
+    const mustReachAllSteps = (!thrown || thrown.error instanceof Suspended) && !this.#snooze;
+    const unreached = mustReachAllSteps && this.#unreachedStep();
     if (unreached)
       throw permanentFailure(
         `a replay did not reach ${describe(unreached)}: step names and control flow must not vary`,
@@ -370,19 +442,18 @@ export class Attempt implements JobContext {
     if (thrown) throw thrown.error;
     if (this.#snooze) throw this.#snooze;
     if (this.#stepError) throw this.#stepError.error;
-    if (this.#active) this.check();
-    for (const { promise, error } of this.#failed) if (!promise.isAwaited) throw error;
-    if (this.#pending.some(({ isAwaited }) => !isAwaited))
+    // A call is still active only if the handler was told to stop, so this throws `Stopped`.
+    if (this.#activeCalls) this.check();
+    for (const { promise, error } of this.#failedCalls) if (!promise.isAwaited) throw error;
+    if (this.#pendingCalls.some(({ isAwaited }) => !isAwaited))
       throw permanentFailure("the handler returned without awaiting a sleep, wait or call");
-    return result;
   }
 
   /** On a test node, a stored step that this attempt has not reached. */
   #unreachedStep(): JobStep | undefined {
     if (!this.#lease.replays) return undefined;
     return [...this.#stored.values()].find(
-      (step) =>
-        step.kind === "run" && step.occurrence > (this.#uses.get(`run ${step.name}`)?.count ?? 0),
+      (step) => step.kind === "run" && !this.#numbering.hasReached(step),
     );
   }
 
@@ -398,96 +469,113 @@ export class Attempt implements JobContext {
 
   /** Makes the next attempt start at once, and wait for the branch that was too late. */
   #wake(): void {
-    this.#lease.wake(2 * (this.#lease.lingerMs + performance.now() - this.#suspendedAt) + 100);
+    // The branch needed this attempt's linger plus its lateness. Allow it twice that.
+    const neededMs = this.#lease.lingerMs + performance.now() - this.#suspendedAt;
+    this.#lease.wake(2 * neededMs + LINGER_MARGIN_MS);
   }
 
   /**
-   * Runs a context call. `operation` starts synchronously, so steps are numbered in call order. It
-   * lists the stored failures that its outcome contains.
+   * Runs a call. `operation` starts synchronously, so steps are numbered in call order. It adds the
+   * stored failures that its outcome contains to `failures`.
    */
-  #start<T>(operation: (failures: StepId[]) => Promise<T | typeof PENDING>): Promise<T> {
+  #startCall<T>(operation: (failures: StepId[]) => Promise<T | typeof PENDING>): Promise<T> {
     const promise = new StepPromise<T>(this.#scheduleSuspension, this.#rejectRace);
-    const uses: Uses[] = (this.#starting = []);
+    const markSettled = this.#numbering.beginCall();
     const failures: StepId[] = [];
-    const finish = (settle?: () => void) => {
-      const pass = () => {
-        if (settle) for (const use of uses) use.unsettled -= 1;
-        settle?.();
-      };
-      const deliver = () => {
-        // The other branches go first, or their steps would count as having survived a failure.
-        if (failures.length) this.#held.push(pass);
-        else pass();
-        this.#active -= 1;
-        if (!this.#active) this.#onIdle?.();
-        this.#scheduleSuspension();
-      };
-      // Concurrent branches continue in separate turns, so that `#nextId` can tell them apart.
-      if (this.#active > 1) (platform.setImmediate ?? setTimeout)(deliver);
-      else deliver();
-    };
-    this.#active += 1;
+    this.#activeCalls += 1;
     this.#scheduleSuspension();
     operation(failures).then(
       (value) => {
-        if (value !== PENDING) return finish(() => promise.resolve(value));
-        this.#pending.push(promise);
-        finish();
+        if (value === PENDING) {
+          this.#pendingCalls.push(promise);
+          return this.#endCall();
+        }
+        this.#endCall(failures, () => {
+          markSettled();
+          promise.resolve(value);
+        });
       },
       (error: unknown) => {
-        if (error === PENDING) return finish();
+        if (error === TOO_LATE) return this.#endCall();
         // An interrupted step can fail with any error. The stop is then the attempt's outcome.
         if (this.stopped && !(error instanceof JobFailure || error instanceof JobRelease))
           this.#fatalError ??= error ?? this.signal.reason;
-        this.#failed.push({ promise, error });
-        finish(() => promise.reject(error));
+        this.#failedCalls.push({ promise, error });
+        this.#endCall(failures, () => {
+          markSettled();
+          promise.reject(error);
+        });
       },
     );
     return promise;
   }
 
+  /** Ends an active call. Without `settlePromise`, its branch never continues. */
+  #endCall(failures: StepId[] = [], settlePromise = () => {}): void {
+    const end = () => {
+      if (failures.length) this.#deferredFailures.push(settlePromise);
+      else settlePromise();
+      this.#activeCalls -= 1;
+      if (!this.#activeCalls) this.#onNoActiveCalls?.();
+      this.#scheduleSuspension();
+    };
+    // Concurrent branches continue in separate turns, so that `StepNumbering` can tell them apart.
+    if (this.#activeCalls > 1) (platform.setImmediate ?? setTimeout)(end);
+    else end();
+  }
+
   /** Only `race` and `any` pass the same anonymous callback to each of their promises. */
   readonly #rejectRace = (callback: Function): void => {
-    if (callback === this.#lastCallback && !callback.name) {
+    if (callback === this.#lastThenCallback && !callback.name) {
       const advice = "use the timeout of a wait, or race inside one step";
       throw (this.#fatalError ??= permanentFailure(
         "Promise.race or Promise.any over steps could pick another winner in the next " +
           `attempt; ${advice}`,
       ));
     }
-    this.#lastCallback = callback;
+    this.#lastThenCallback = callback;
   };
 
+  /**
+   * Restarts the idle timer. When it fires, it delivers a deferred failure, or else suspends the
+   * job. While a call is active, the timer only warns of a nested step, and only without
+   * `platform.scope`, with which `#nextId` detects those.
+   */
   readonly #scheduleSuspension = (): void => {
     clearTimeout(this.#suspensionTimer);
-    if (this.#ending || (this.#active && platform.scope)) return;
-    if (!this.#held.length && !this.#pending.some(({ isAwaited }) => isAwaited)) return;
+    if (this.#ending || (this.#activeCalls && platform.scope)) return;
+    if (!this.#deferredFailures.length && !this.#pendingCalls.some(({ isAwaited }) => isAwaited))
+      return;
     const onIdle = () => {
-      if (this.#active)
+      if (this.#activeCalls)
         return this.#lease.warn(
           new Error(
             "a step is still running; " +
               "if it contains a sleep, wait or call, it never ends, so move that out",
           ),
         );
-      if (this.#held.length) {
-        this.#held.shift()!();
+      if (this.#deferredFailures.length) {
+        this.#deferredFailures.shift()!();
         return this.#scheduleSuspension();
       }
       this.#ending = "suspended";
       this.#suspendedAt = performance.now();
-      this.#suspend(this.#snooze ?? (this.#stepError ? this.#stepError.error : new Suspended()));
+      this.#abandonHandler(
+        this.#snooze ?? (this.#stepError ? this.#stepError.error : new Suspended()),
+      );
     };
     const lingerMs = Math.max(this.#lease.lingerMs, this.#unreachedStep() ? REPLAY_LINGER_MS : 0);
     // The timer lets the branches whose steps have just ended start their next ones.
     this.#suspensionTimer = setTimeout(
       onIdle,
-      this.#active ? NESTING_WARNING_MS : this.#held.length ? 0 : lingerMs,
+      this.#activeCalls ? NESTING_WARNING_MS : this.#deferredFailures.length ? 0 : lingerMs,
     );
   };
 
   /** Numbers a step, or throws if no step may start. */
   #nextId(kind: StepId["kind"], name: string): StepId {
+    // `platform.scope` is an `AsyncLocalStorage`, which follows a step's function across `await`.
+    // Only Node.js has it. Elsewhere, `#executing` covers the function up to its first `await`.
     const step = platform.scope?.getStore()?.step;
     const outer = step?.attempt === this ? step.id : this.#executing;
     if (outer)
@@ -509,13 +597,11 @@ export class Attempt implements JobContext {
           ),
         );
       }
-      throw PENDING;
+      throw TOO_LATE;
     }
     this.check();
-    if (!this.#turn) void Promise.resolve((this.#turn = {})).then(() => (this.#turn = undefined));
-    const uses = this.#uses.get(`${kind} ${name}`) ?? { count: 0, unsettled: 0, turn: this.#turn };
-    // Calls in one turn, as from `items.map`, have the same order in every attempt.
-    if (uses.unsettled && uses.turn !== this.#turn) {
+    const occurrence = this.#numbering.next(kind, name);
+    if (occurrence === undefined) {
       const problem =
         "is used by concurrent branches, whose results could be swapped in the next attempt; " +
         "give each its own name";
@@ -523,12 +609,7 @@ export class Attempt implements JobContext {
         `${describe({ kind, name, occurrence: 1 })} ${problem}`,
       ));
     }
-    uses.count += 1;
-    uses.unsettled += 1;
-    uses.turn = this.#turn;
-    this.#uses.set(`${kind} ${name}`, uses);
-    this.#starting.push(uses);
-    return { kind, name, occurrence: uses.count };
+    return { kind, name, occurrence };
   }
 
   /** The stored step, if it has ended. */
@@ -537,7 +618,7 @@ export class Attempt implements JobContext {
     return step?.state === "pending" ? undefined : step;
   }
 
-  /** Whether the server needs no arguments for a pending step. */
+  /** Whether the server has a pending step's arguments. One with an error must start again. */
   #isStarted(id: StepId): boolean {
     const step = this.#stored.get(keyOf(id));
     return step !== undefined && !step.error;
@@ -596,7 +677,7 @@ export class Attempt implements JobContext {
   }
 
   /** Resolves to the outcome of a sleep or wait, if it has ended. */
-  async #timed(
+  async #sleepOrWait(
     id: StepId,
     time: Duration | Date | undefined,
     option: string,
@@ -614,7 +695,7 @@ export class Attempt implements JobContext {
     options: CallStepOptions,
     read: (results: PromiseSettledResult<any>[]) => T,
   ): Promise<T> {
-    return this.#start(async (failures) => {
+    return this.#startCall(async (failures) => {
       const { name = definition.name, ...settings } = checkOptions(options, CHILD_OPTIONS, "name");
       const calls = [...payloads].map((payload) => ({ id: this.#nextId("call", name), payload }));
       const open = calls.filter(({ id }) => !this.#outcome(id));
@@ -642,14 +723,14 @@ export class Attempt implements JobContext {
         );
       } else if (open.length) await record([]);
       if (calls.some(({ id }) => !this.#outcome(id))) return PENDING;
-      const settle = async ({ id }: { id: StepId }): Promise<PromiseSettledResult<unknown>> => {
+      const resultOf = async ({ id }: { id: StepId }): Promise<PromiseSettledResult<unknown>> => {
         const step = this.#outcome(id)!;
         if (step.state !== "failed")
           return { status: "fulfilled", value: await decodeStep(definition.options.result, step) };
         failures.push(id);
         return { status: "rejected", reason: new ChildFailed(step) };
       };
-      return read(await Promise.all(calls.map(settle)));
+      return read(await Promise.all(calls.map(resultOf)));
     });
   }
 

@@ -54,6 +54,7 @@ export function encodeJob(job: NewJob, traceparent: string | undefined): NewItem
   };
 }
 
+/** Returns a key that is equal for items that can share a request. */
 function groupOf({ collection, queue = "default", traceparent }: NewItem): string {
   // The common case builds no string. Unlike the other keys, it has no space.
   if (traceparent === undefined && collection === "jobs" && !/ /.test(queue)) return queue;
@@ -225,6 +226,7 @@ export class Creator {
     this.#enqueue(call);
   }
 
+  /** Sends one batch of `createMany`, and then retries the items that failed transiently. */
   async #createBatch(batch: NewItem[], signal: AbortSignal | undefined): Promise<Result[]> {
     let attempts!: RetryState;
     const send = (items: NewItem[]) =>
@@ -234,6 +236,7 @@ export class Creator {
       });
     const final = (result: Result) =>
       result instanceof BoomerangError ? attempts.final(result) : result;
+    // Each item's last response decides whether to retry it. Its result reflects all attempts.
     const latest = await send(batch);
     const results = latest.map(final);
     const retries = this.sender.retries(performance.now());
@@ -301,7 +304,8 @@ interface Batch {
 function* batches(items: NewItem[]): Generator<Batch> {
   const open = new Map<string, Batch>();
   for (const [index, item] of items.entries()) {
-    const [group, bytes] = [groupOf(item), utf8Length(item.json) + 1];
+    const group = groupOf(item);
+    const bytes = utf8Length(item.json) + 1;
     let batch = open.get(group);
     if (!batch || batch.items.length === BATCH_ITEMS_MAX || batch.bytes + bytes > BATCH_BYTES_MAX) {
       if (batch) yield batch;

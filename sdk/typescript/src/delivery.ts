@@ -166,6 +166,7 @@ export async function verify(
   signed.set(prefix);
   signed.set(body, prefix.length);
   const { subtle } = webCrypto();
+  // Each is `v1,` and an HMAC-SHA256 in base64.
   const candidates = signatures
     .split(" ")
     .filter((signature) => /^v1,[A-Za-z0-9+/]{43}=$/.test(signature));
@@ -179,15 +180,8 @@ export async function verify(
     );
     for (const signature of candidates) {
       // `subtle.verify` compares in constant time.
-      if (
-        await subtle.verify(
-          "HMAC",
-          imported,
-          new Uint8Array(fromBase64(signature.slice(3))),
-          signed,
-        )
-      )
-        return;
+      const mac = new Uint8Array(fromBase64(signature.slice("v1,".length)));
+      if (await subtle.verify("HMAC", imported, mac, signed)) return;
     }
   }
   throw new Rejected("webhook-signature does not match any of the receiver's secrets", {

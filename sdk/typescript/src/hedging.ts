@@ -1,5 +1,8 @@
 // Hedged requests: a call that is safe to repeat, and has no response after a delay, is also sent
 // to another node. The first final response wins. Times are in milliseconds.
+//
+// A hedge costs a token from the client's `HedgeBudget`, except for a call's first one that leaves
+// a silent node. A node is silent if a hedge has overtaken it, and it has answered nothing else.
 import { BoomerangError, isNodeDown, isRetryable } from "./errors.js";
 import { type Node, type NodeList } from "./nodes.js";
 import { platform } from "./platform.js";
@@ -61,6 +64,7 @@ export class HedgedCall<T> {
   /** Starts the next retry or hedge. */
   #timer: ReturnType<typeof setTimeout> | undefined;
   #tokensSpent = 0;
+  /** Whether the call has used its free hedge. */
   #hasLeftSilentNode = false;
 
   constructor(
@@ -105,9 +109,10 @@ export class HedgedCall<T> {
       startedAt: performance.now(),
       wait: isHedge || request.claim?.isRepeat ? 0 : (request.wait ?? 0),
       timeout: retries.timeout,
-      // The limit grows, so that a slow network still connects.
+      // A call that is unsafe to repeat can leave a node only while it is connecting. The limit
+      // grows, so that a slow network still connects.
       connectTimeout: retries.idempotent ? Infinity : hedging.delay * 2 ** retries.failures,
-      // After a node was found silent, its pool has only newer connections.
+      // A hedge to the same node avoids its pool, unless `markSilent` has emptied that since.
       newConnection: this.#inFlight.some(
         (other) => other.node === node && other.startedAt > node.silentAt,
       ),
@@ -175,40 +180,39 @@ export class HedgedCall<T> {
       return this.#fail(error);
     }
     this.#remove(attempt, error.status !== undefined);
-    const isSingle = this.request.singleAttemptTimeout !== undefined;
-    const isWaiting = this.#inFlight.length > 0;
+    const mayNotBackOff = this.request.singleAttemptTimeout !== undefined;
+    const hasOtherAttempts = this.#inFlight.length > 0;
     const delay = this.retries.delayAfter(error);
     if (this.request.claim) this.request.claim.isRepeat ||= this.retries.maybeDone;
-    if (!isWaiting && (delay === undefined || (isSingle && delay > 0)))
+    if (!hasOtherAttempts && (delay === undefined || (mayNotBackOff && delay > 0)))
       return this.#fail(this.retries.final(error));
     if (delay === undefined) return this.#clearTimer();
     // During an overload, a request in addition to one in flight must fit in the budget.
     this.#schedule(delay, () =>
-      isWaiting && !isNodeDown(error) ? this.#hedge() : this.#startAfter(attempt.node),
+      hasOtherAttempts && !isNodeDown(error) ? this.#hedge() : this.#startAfter(attempt.node),
     );
     try {
-      if (!isSingle) this.hedging.onRetry(error, delay);
+      if (!mayNotBackOff) this.hedging.onRetry(error, delay);
     } catch (error) {
       this.#fail(error);
     }
   }
 
+  /** Settles the budget, and makes later calls avoid the nodes that the winner has overtaken. */
   #win(winner: NodeAttempt): void {
     const { nodes, budget, delay, longPolls } = this.hedging;
     if (!this.#tokensSpent && !this.#hasLeftSilentNode) budget.add(TOKENS_PER_CALL);
-    // In an overload, a hedge is as slow as the request before it.
+    // A fast hedge is refunded: in an overload, it would be as slow as the request before it.
     else if (winner !== this.#inFlight[0] && performance.now() < winner.startedAt + delay)
       budget.add(this.#tokensSpent);
     longPolls.delete(this);
     for (const loser of this.#inFlight) {
       if (loser === winner) break;
       nodes.current = winner.node;
-      // The node may have answered other calls just after this response was due.
-      if (
-        loser.node.silentAt > loser.startedAt ||
-        loser.node.respondedAt >= loser.startedAt + loser.wait + delay / 2
-      )
-        continue;
+      const isMarkedSilent = loser.node.silentAt > loser.startedAt;
+      // Responses to other calls count only once this one was clearly overdue.
+      const isResponding = loser.node.respondedAt >= loser.startedAt + loser.wait + delay / 2;
+      if (isMarkedSilent || isResponding) continue;
       nodes.markSilent(loser.node);
       for (const call of longPolls) call.leaveSilentNode();
     }

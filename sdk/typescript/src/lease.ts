@@ -33,6 +33,8 @@ const FLUSH_TIMEOUT_MS = 5_000;
 const PROGRESS_INTERVAL_MS = 500;
 /** Without a delay, this worker would claim the job again immediately. */
 const UNKNOWN_HANDLER_DELAY = "5s";
+/** The expiry time of a lease that the server has rejected as stale. */
+const STALE = -Infinity;
 
 /** Executes a job. The return value becomes the job's result; throwing fails the attempt. */
 export type Handler = (job: Job, lease: Lease) => unknown;
@@ -116,7 +118,7 @@ export class ActiveLease implements Lease {
   readonly token: string;
   /** The stored steps that came with the lease. There may be more. */
   readonly steps: readonly JobStep[];
-  /** How long to wait for other branches before suspending the job. */
+  /** How long the handler must be idle before the job is suspended. See context.ts. */
   readonly lingerMs: number;
   /** Whether a test node replays the handler after each step. */
   readonly replays: boolean;
@@ -128,13 +130,12 @@ export class ActiveLease implements Lease {
   #log: LogBuffer | undefined;
   #abortController: AbortController | undefined;
   #stopped: Stopped | undefined;
-  /** When the lease expires. Set to `-Infinity` once the server reports that the lease is stale. */
   #expiresAt: number;
   /** When the next regular heartbeat is due. */
   #heartbeatAt: number;
   /** Progress that the server has not acknowledged yet, encoded as request fields. */
   #progress: object | undefined;
-  /** The fields that make a suspension end at once. */
+  /** Set by `wake`: the fields of a `suspend` request that make the job due again at once. */
   #wakeup: object | undefined;
   #isReported = false;
   /** Whether the handler has returned or thrown. */
@@ -347,7 +348,7 @@ export class ActiveLease implements Lease {
   }
 
   #markStale(): void {
-    this.#expiresAt = -Infinity;
+    this.#expiresAt = STALE;
     this.stop("lease_lost");
   }
 
@@ -369,17 +370,16 @@ export class ActiveLease implements Lease {
     void this.#deadlineLoop(monitor);
   }
 
+  /** Stops the handler at its deadline, and then warns if it does not return. */
   async #deadlineLoop(monitor: Monitor): Promise<void> {
     const isDone = () => this.#finished || this.#closed || this.stopped;
     while (!(await monitor.until(isDone, Math.min(this.#timeoutAt, this.#lostAt))))
       this.#stopIfDue(performance.now());
-    if (
-      await monitor.until(
-        () => this.#finished || this.#closed,
-        performance.now() + this.#context.heartbeatInterval,
-      )
-    )
-      return;
+    const hasEnded = await monitor.until(
+      () => this.#finished || this.#closed,
+      performance.now() + this.#context.heartbeatInterval,
+    );
+    if (hasEnded) return;
     const advice =
       "its slot takes no other job until it returns; " +
       "make it honor the abort signal, or restart the worker";
@@ -388,18 +388,14 @@ export class ActiveLease implements Lease {
     );
   }
 
+  /** After a third of the remaining lease, with a minimum so that heartbeats cannot spin. */
   #nextHeartbeatAt(now: number): number {
-    return (
-      now +
-      Math.min(
-        this.#context.heartbeatInterval,
-        Math.max((this.#expiresAt - now) / 3, this.#durationMs / 20),
-      )
-    );
+    const interval = Math.max((this.#expiresAt - now) / 3, this.#durationMs / 20);
+    return now + Math.min(this.#context.heartbeatInterval, interval);
   }
 
   async #heartbeatLoop(monitor: Monitor): Promise<void> {
-    while (!this.#closed && this.#expiresAt > -Infinity) {
+    while (!this.#closed && this.#expiresAt > STALE) {
       const now = performance.now();
       await monitor.until(() => this.#closed || this.#progress, this.#heartbeatAt);
       // New progress is sent early, at a limited rate until the handler has finished.
@@ -415,10 +411,11 @@ export class ActiveLease implements Lease {
 
   /** Sends one heartbeat. Returns true if the server extended the lease or reported it as stale. */
   async #heartbeat(): Promise<boolean> {
-    const [progress, sentAt] = [this.#progress, performance.now()];
+    const progress = this.#progress;
+    const sentAt = performance.now();
     try {
       const response = await this.#send<Wire["LeaseExtended"]>("heartbeat", progress);
-      if (this.#expiresAt > -Infinity)
+      if (this.#expiresAt > STALE)
         this.#expiresAt = Math.max(this.#expiresAt, sentAt + response.valid_for_ms);
       if (this.#progress === progress) this.#progress = undefined;
       if (response.cancel) this.#cancel();

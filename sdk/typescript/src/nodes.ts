@@ -1,4 +1,4 @@
-/** How long calls avoid a silent node. */
+/** How long calls avoid a silent node: one that has stopped responding. See hedging.ts. */
 const AVOID_SILENT_MS = 10_000;
 /** With a single address, how many new connections are tried before a failure is believed. */
 export const RECONNECTS_MAX = 2;
@@ -79,12 +79,11 @@ export class NodeList {
   isConfirmed(error: Error, rejectedBy: Node[]): boolean {
     const node = this.#rejections.get(error);
     if (!node) return true;
-    if (
+    const isRepeated =
       this.length === 1
         ? rejectedBy.length >= RECONNECTS_MAX
-        : rejectedBy.some((other) => other !== node)
-    )
-      return true;
+        : rejectedBy.some((other) => other !== node);
+    if (isRepeated) return true;
     if (this.length === 1 || !rejectedBy.length) rejectedBy.push(node);
     this.failOver(node, true);
     return false;

@@ -97,8 +97,8 @@ export class RetryState {
     this.failures += 1;
     this.stopRedirects();
     // If a node is down, try each of the others before backing off.
-    const isImmediate =
-      isNodeDown(error) && this.failures <= (this.nodes.length - 1 || RECONNECTS_MAX);
+    const immediateRetriesMax = this.nodes.length === 1 ? RECONNECTS_MAX : this.nodes.length - 1;
+    const isImmediate = isNodeDown(error) && this.failures <= immediateRetriesMax;
     const delay = isImmediate ? 0 : Math.max(backoff(this.failures), error.retryAfterMs ?? 0);
     return performance.now() + delay < this.#deadline ? delay : undefined;
   }

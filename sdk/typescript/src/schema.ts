@@ -55,6 +55,7 @@ type JsonifiedObject<T> = T extends readonly (infer Item)[]
           ]: JsonifiedProperty<T[Name]>;
         };
 
+/** `any` extends `Function` too, but a property of that type is not a method, and stays. */
 type KeepAny<T, Name> = unknown extends T ? Name : never;
 type JsonifiedProperty<T> = unknown extends T ? T : T extends Omitted ? undefined : Jsonified<T>;
 

@@ -1,3 +1,8 @@
+// The worker. It claims jobs with long polls and, while it is busy, with its reports.
+//
+// Each of the `concurrency` slots is free, occupied by a lease, or reserved by a claim in flight.
+// The request that reports a finished job also claims its replacement, so the worker polls only
+// when the queues could not fill every slot.
 import { Batcher, jsonArray } from "./batcher.js";
 import { randomKey, utf8Length } from "./bytes.js";
 import { type Boomerang, NODES, SEND } from "./client.js";
@@ -196,6 +201,7 @@ export class Worker {
       version,
       host,
       queues: this.#queues,
+      // An empty list stands for every job.
       handlers: namesFit ? names : [],
     };
     this.#registration = { ...profile, heartbeatInterval: `${Math.ceil(heartbeatInterval)}ms` };
@@ -276,10 +282,10 @@ export class Worker {
         rejectedBy.length = 0;
       } catch (error) {
         let delay = backoff(++failures);
-        if (
+        const mayRetry =
           error instanceof BoomerangError &&
-          !(isFatal(error) && this.#context.client[NODES].isConfirmed(error, rejectedBy))
-        ) {
+          !(isFatal(error) && this.#context.client[NODES].isConfirmed(error, rejectedBy));
+        if (mayRetry) {
           delay = Math.max(delay, error.retryAfterMs ?? 0);
           this.#context.onError(error);
         } else {
@@ -291,6 +297,7 @@ export class Worker {
     }
   }
 
+  /** Registers the worker or sends its heartbeat, and then waits until the next is due. */
   async #heartbeat(): Promise<void> {
     await this[PREPARE]?.();
     this[PREPARE] = undefined;
@@ -324,13 +331,13 @@ export class Worker {
     while (!isReady()) await this.#monitor.until(isReady);
     if (this.#stopping) return;
     const slots = this.#claimableSlots(0);
-    const poll = { ...this.#claim(slots, []), wait: `${Math.ceil(this.#pollWait)}ms` };
+    const poll = { ...this.#buildClaim(slots, []), wait: `${Math.ceil(this.#pollWait)}ms` };
     this.#reservedSlots += slots;
     this.#claimsInFlight += 1;
     try {
       const request = { ...REQUEST, body: poll, wait: this.#pollWait };
       const { response, sentAt } = await this.#sendClaim<Wire["Leases"]>("/poll", request);
-      this.#start(response.leases, sentAt);
+      this.#startJobs(response.leases, sentAt);
     } finally {
       this.#reservedSlots -= slots;
       this.#claimsInFlight -= 1;
@@ -344,7 +351,7 @@ export class Worker {
     const slots = this.#claimableSlots(leases.length);
     // The reported leases keep their slots until the response arrives.
     const reserved = Math.max(0, slots - leases.length);
-    const claim = slots ? `,"claim":${JSON.stringify(this.#claim(slots, leases))}` : "";
+    const claim = slots ? `,"claim":${JSON.stringify(this.#buildClaim(slots, leases))}` : "";
     const request = {
       ...BATCH_REQUEST,
       body: `{"reports":${jsonArray(reports)}${claim}}`,
@@ -364,7 +371,7 @@ export class Worker {
           void this.#retryReport(reports[index]!, errorFromProblem(result.problem));
         else this.#remove(leases[index]!);
       });
-      this.#start(response.leases, sentAt);
+      this.#startJobs(response.leases, sentAt);
     } catch (error) {
       // One invalid report must not lose the others.
       if (reports.length > 1 && !isRetryable(error)) this.#reports.split(reports);
@@ -372,7 +379,7 @@ export class Worker {
     }
     this.#reservedSlots -= reserved;
     if (slots) this.#claimsInFlight -= 1;
-    this.#wake();
+    this.#notifyWaiters();
   }
 
   /**
@@ -437,7 +444,7 @@ export class Worker {
   async #retryReport(report: PendingReport, error: unknown): Promise<void> {
     if (await report.lease.awaitRetry(error, ++report.failures)) return this.#reports.add(report);
     this.#remove(report.lease);
-    this.#wake();
+    this.#notifyWaiters();
   }
 
   /** Returns how many jobs a request may claim if it also reports `finished` jobs. */
@@ -455,7 +462,7 @@ export class Worker {
   }
 
   /** Builds a claim. The resources of the `finished` leases count as free. */
-  #claim(slots: number, finished: ActiveLease[]): Wire["JobClaim"] {
+  #buildClaim(slots: number, finished: ActiveLease[]): Wire["JobClaim"] {
     const free = (name: Resource) => {
       const capacity = this.#capacity[name];
       if (!capacity || this.#loadMeter.read()?.isOverloaded) return 0;
@@ -472,7 +479,7 @@ export class Worker {
     };
   }
 
-  #start(claims: Wire["Lease"][], sentAt: number): void {
+  #startJobs(claims: Wire["Lease"][], sentAt: number): void {
     const now = performance.now();
     for (const claim of claims) {
       const lease = new ActiveLease(this.#context, claim, sentAt, now);
@@ -484,13 +491,14 @@ export class Worker {
       if (this.#stopping) lease.stop("shutdown");
       lease.run().catch((error: unknown) => {
         this.#remove(lease);
-        this.#wake();
+        this.#notifyWaiters();
         this.#context.onError(error, lease.job);
       });
       this.#supervisionAlarm.setBy(lease.superviseAt);
     }
   }
 
+  /** Starts the heartbeats of the leases that need them now, and sets the alarm for the next. */
   #supervise(): void {
     const horizon = performance.now() + SUPERVISE_EARLY_MS;
     let next = Infinity;
@@ -515,7 +523,7 @@ export class Worker {
   }
 
   /** Wakes the poll loop and the shutdown sequence, if they can proceed. */
-  #wake(): void {
+  #notifyWaiters(): void {
     if (this.#stopping || this.#claimableSlots(0)) this.#monitor.notifyAll();
   }
 

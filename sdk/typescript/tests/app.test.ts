@@ -256,6 +256,7 @@ test("callAllSettled has each child's result or failure", async (t) => {
 test("a retry reopens the failure that escaped, but not a handled one", async (t) => {
   const calls: string[] = [];
   const job = await setUp(t).run(async ({ step }) => {
+    // The first two payments fail, and the third succeeds.
     const pay = (name: string) =>
       step(name, () => assert(calls.push(name) > 2), { retry: { attempts: 1 } });
     await pay("first card").catch(() => {});
@@ -479,6 +480,7 @@ test("callAll splits a large request", async (t) => {
   });
   const measure = defineJob<string, number>("measure", { queue, key: () => "ignored" });
   app.job(measure, (_, text) => text.length);
+  // A request has at most 500,000 bytes, so nine of these children fit into one.
   const job = await run(({ callAll }) => callAll(measure, Array(12).fill("x".repeat(50_000))));
   assert.deepEqual([await job.result(), sizes.slice(0, 2)], [Array(12).fill(50_000), [9, 3]]);
 });

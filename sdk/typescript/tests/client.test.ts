@@ -323,6 +323,7 @@ test("generated idempotency keys change their slot after 50 ms or 1,000 keys", (
   context.mock.method(performance, "now", () => now);
   const windows = Array.from({ length: 200 }, () => ((now += 51), slots(10)));
   assert(windows.every(({ size }) => size === 1));
+  // The slots must cover each quarter of the 4,096.
   const quarters = new Set(
     windows.flatMap((window) => [...window]).map((slot) => Math.floor(slot / 1_024)),
   );
@@ -447,7 +448,8 @@ test("an event stream renews a rejected key", async () => {
 });
 
 test("a duration without a unit is rejected", async () => {
-  const [{ client }, number] = [mockClient([]), 3600 as any];
+  const { client } = mockClient([]);
+  const number = 3600 as any;
   for (const call of [
     () => client.createTask({ delay: number }),
     () => client.createTask({ callback: { url: "x", timeout: number } }),

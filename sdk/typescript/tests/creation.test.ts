@@ -53,10 +53,8 @@ test("a lone call is sent as a single request, without a timer", async () => {
 
 test("calls share a request if they have the same type, queue and trace", async () => {
   const { client, requests } = new MockServer();
-  const [controller, traceparent] = [
-    new AbortController(),
-    `00-${"1".repeat(32)}-${"2".repeat(16)}-01`,
-  ];
+  const controller = new AbortController();
+  const traceparent = `00-${"1".repeat(32)}-${"2".repeat(16)}-01`;
   const jobs: NewJob[] = [
     {},
     { queue: "default" },

@@ -88,9 +88,14 @@ test("rotation and redirects skip a silent node", LIMIT, async () => {
 test("hedges stay within the budget when all nodes are slow", LIMIT, async () => {
   const server = new MockServer({ url: TWO, ...PATIENT, hedgeDelay: "10ms" });
   let requests = 0;
-  server.handle = (request) => (requests++, setTimeout(request.respond, 40, QUEUE), true);
+  server.handle = (request) => {
+    requests++;
+    setTimeout(request.respond, 40, QUEUE);
+    return true;
+  };
   const startedAt = performance.now();
   for (let round = 0; round < 10; round++) await getQueues(server.client, 50);
+  // The budget starts with 20 tokens, and gains 0.1 for each of the 500 calls and 1 per second.
   const limit = 20 + 50 + (performance.now() - startedAt) / 1_000;
   assert(requests >= 520 && requests <= 500 + limit, `${requests} requests`);
 });
@@ -172,10 +177,11 @@ test("a proxy's error is retried at once", LIMIT, async (t) => {
 test("hedges that win quickly cost no tokens", LIMIT, async () => {
   const server = new MockServer({ ...PATIENT, hedgeDelay: "100ms" });
   const seen = new Set<string>();
-  server.handle = ({ path, respond }) => (
-    seen.has(path) || !path.includes("lost") ? respond(QUEUE) : seen.add(path),
-    true
-  );
+  server.handle = ({ path, respond }) => {
+    if (path.includes("lost") && !seen.has(path)) seen.add(path);
+    else respond(QUEUE);
+    return true;
+  };
   // These responses keep the address from counting as silent. The budget would need minutes.
   for (let round = 0; round < 15; round++) {
     const calls = Array.from({ length: 15 }, (_, index) =>
@@ -207,6 +213,7 @@ test(
     });
     await Promise.all([longWait, ...Array.from({ length: 150 }, () => client.waitForJob("a"))]);
     waits.sort((a, b) => a - b);
+    // A poll lasts 10 ms for each wait in progress, and at least 1 s. The last one is `longWait`.
     assert.deepEqual([waits[0], waits.at(-2)], [1_000, 1_500]);
   },
 );
@@ -239,6 +246,7 @@ for (const fault of ["silent", "cut off"]) {
     `with a single address, a call leaves the connections to a node that is ${fault}`,
     LIMIT,
     async (t) => {
+      // The first five calls fill the pool. After that, their connections have the fault.
       const dead = new Set<Socket>();
       const waiting: ServerResponse[] = [];
       const node = await fakeNode(t, ({ socket }, response) => {
@@ -273,10 +281,12 @@ function startWorker(
   const seen: MockRequest[] = [];
   const acknowledge = ({ respond, body }: MockRequest) =>
     respond({ leases: [], results: body?.reports?.map(() => ({})) });
-  server.handle = (request) => (
-    seen.push(request),
-    !held.test(request.path) && (acknowledge(request), true)
-  );
+  server.handle = (request) => {
+    seen.push(request);
+    if (held.test(request.path)) return false;
+    acknowledge(request);
+    return true;
+  };
   const worker = new Worker(
     server.client,
     { "": handler },

@@ -147,6 +147,7 @@ function delivery(seq: number, task = "t"): Delivery {
 
 test("MemoryStore grants one claim at a time until an attempt succeeds", () => {
   const store = new MemoryStore();
+  // A fence, and the expected claim or else the outcome to pass to `done`.
   const steps: [number, Claim | boolean][] = [
     [2, "acquired"],
     [2, "stale"],

@@ -253,10 +253,8 @@ async function runStep(step: Json, clients: Json, inbox: Inbox, variables: Json)
   let actual: Json;
   for (;;) {
     const { expect, problem } = substitute(step, variables);
-    const [client, options] = [
-      clients[step.as ?? "admin"],
-      toSdkArgs(substitute(step.with ?? {}, variables)),
-    ];
+    const client = clients[step.as ?? "admin"];
+    const options = toSdkArgs(substitute(step.with ?? {}, variables));
     if (step.do === "events")
       actual = { expect: toApiJson(await firstEvents(client, options, expect.length, timeoutMs)) };
     else actual = await call(client, step.do, options);

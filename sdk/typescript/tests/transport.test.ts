@@ -21,7 +21,9 @@ const noRetries = { ...CLIENT_OPTIONS, onRetry: () => assert.fail("unexpected re
 
 /** Parses a response that arrives in pieces of `size` bytes, all through the same buffer. */
 function parse(response: string, size: number): ResponseParser {
-  const [parser, bytes, buffer] = [new ResponseParser(), Buffer.from(response), Buffer.alloc(size)];
+  const parser = new ResponseParser();
+  const bytes = Buffer.from(response);
+  const buffer = Buffer.alloc(size);
   for (let start = 0; start < bytes.length; start += size) {
     if (parser.read(buffer.subarray(0, bytes.copy(buffer, 0, start)))) return parser;
   }
@@ -76,7 +78,8 @@ test("malformed and truncated responses are rejected", () => {
 });
 
 test("an endless body is rejected", () => {
-  const [parser, mebibyte] = [new ResponseParser(), Buffer.alloc(1 << 20)];
+  const parser = new ResponseParser();
+  const mebibyte = Buffer.alloc(1 << 20);
   parser.read(Buffer.from("HTTP/1.1 200 OK\r\n\r\n"));
   for (let count = 0; count < 256; count++) parser.read(mebibyte);
   assert.throws(() => parser.read(mebibyte), /larger than 256 MiB/);

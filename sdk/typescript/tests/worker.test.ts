@@ -27,13 +27,16 @@ const acknowledge = (request: MockRequest, leases: object[] = []) =>
 /** Starts a worker on a mock server. Each handler runs until `finish` is called with its job ID. */
 function startWorker(t: TestContext, options: WorkerOptions) {
   const server = new MockServer();
-  const [running, errors] = [new Map<string, () => void>(), [] as string[]];
+  const running = new Map<string, () => void>();
+  const errors: string[] = [];
   const seen: MockRequest[] = [];
   const isWork = (request: MockRequest) => /\/(poll|report)$/.test(request.path);
-  server.handle = (request) => (
-    seen.push(request),
-    !isWork(request) && (request.respond({}), true)
-  );
+  server.handle = (request) => {
+    seen.push(request);
+    if (isWork(request)) return false;
+    request.respond({});
+    return true;
+  };
   const handler = (job: Job) => new Promise<void>((resolve) => running.set(job.id, resolve));
   const onError = (error: unknown, job?: Job) =>
     errors.push(`${job?.id} ${(error as BoomerangError).code}`);
@@ -217,7 +220,8 @@ test("a handler that ignores its timeout is reported, and keeps its slot", async
 
 test("a quick job needs no timer or request of its own", async (t) => {
   const server = new MockServer();
-  let [claimed, requests] = [0, 0];
+  let claimed = 0;
+  let requests = 0;
   const claim = (slots = 0) =>
     Array.from({ length: Math.min(slots, 2_000 - claimed) }, () => leaseOn(String(claimed++)));
   const worker = new Worker(server.client, { "": async () => {} }, { concurrency: 64 });
@@ -241,7 +245,8 @@ test("a busy worker runs each job once, within its concurrency", async (t) => {
   const boomerang = new Boomerang({ url: node.url, ...ADMIN });
   const payloads = [...Array(600).keys()];
   const handled: number[] = [];
-  let [active, activeMax] = [0, 0];
+  let active = 0;
+  let activeMax = 0;
   const handler = async ({ payload }: Job) => {
     activeMax = Math.max(activeMax, ++active);
     await (payload % 7 ? nextTurn() : new Promise((resolve) => setTimeout(resolve, payload % 20)));

@@ -97,12 +97,16 @@ export async function searchRemote(text: string, signal: AbortSignal) {
       }),
     ),
   );
-  const name = `${text}*`;
+  const namePrefix = `${text}*`;
   const results: SearchResult[] = [
     ...found.flat(),
     { kind: t.filter, title: t.shell.nameContainsSearch(text), href: listLink("tasks", { name_part: text }) },
-    { kind: t.filter, title: t.shell.nameStartsSearch(t.jobsTitle, text), href: listLink("jobs", { name }) },
-    { kind: t.filter, title: t.shell.nameStartsSearch(t.runs, text), href: listLink("runs", { name }) },
+    {
+      kind: t.filter,
+      title: t.shell.nameStartsSearch(t.jobsTitle, text),
+      href: listLink("jobs", { name: namePrefix }),
+    },
+    { kind: t.filter, title: t.shell.nameStartsSearch(t.runs, text), href: listLink("runs", { name: namePrefix }) },
   ];
   return { results, gaps };
 }

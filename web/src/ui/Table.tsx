@@ -30,6 +30,10 @@ interface Props<Row> {
   empty?: ReactNode;
 }
 
+const SELECT_WIDTH = 0.8;
+/** A table scrolls sideways instead of making a unit of column width narrower than this. */
+const REM_PER_WIDTH_MIN = 3.3;
+
 function SelectBox({ selection, keys, label }: { selection: Selection; keys: string[]; label: string }) {
   const checked = keys.length > 0 && keys.every((key) => selection.selected.includes(key));
   const others = selection.selected.filter((key) => !keys.includes(key));
@@ -74,7 +78,7 @@ export function Table<Row>({
   // "Select all" must not select the rows that a frozen table does not display yet.
   const visibleKeys = visibleRows.map((row) => String(rowKey(row)));
   const widths = [
-    ...(selection ? [0.8] : []),
+    ...(selection ? [SELECT_WIDTH] : []),
     ...columns.map(([, , width = 2]) => width),
     ...(actions ? [actionsWidth] : []),
   ];
@@ -92,7 +96,7 @@ export function Table<Row>({
         if (!currentTarget.contains(relatedTarget) && !currentTarget.matches(":hover")) setFrozenRows(undefined);
       }}
     >
-      <table aria-label={label} style={{ minWidth: `${sum(widths) * 3.3}rem` }}>
+      <table aria-label={label} style={{ minWidth: `${sum(widths) * REM_PER_WIDTH_MIN}rem` }}>
         <colgroup>
           {widths.map((width, index) => (
             <col key={index} style={{ width: `${(100 * width) / sum(widths)}%` }} />
@@ -124,6 +128,7 @@ export function Table<Row>({
         <tbody>
           {visibleRows.map((visibleRow) => {
             const key = rowKey(visibleRow);
+            // Undefined if the row is gone, and only the frozen order still shows it.
             const row = latestByKey.get(key);
             const expanded = expansion?.(row ?? visibleRow);
             return (

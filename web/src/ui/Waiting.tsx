@@ -66,6 +66,7 @@ export function Waiting({ cause, item, error, attempt, attemptsMax }: Props) {
 function Release({ cause: { reason, subject = "" }, item }: { cause: Api["WaitingOn"]; item: WaitingItem }) {
   const mayResume = usePermissions().operate && reason === "paused";
   const { resource, id, queue, maySignal = item.mayControl } = item;
+  // The subject is what the item waits for, such as `queue:emails`.
   const [, kind, name = ""] = /^(\w+):(.*)$/s.exec(subject) ?? [];
   const open = (label: string, href: string) => (
     <a className="button" href={href}>
@@ -105,12 +106,12 @@ function ReleaseItem({ reason, item }: { reason: Api["WaitingReason"]; item: Wai
     const noun = resource === "runs" ? "run" : isRecurring ? "schedule" : "task";
     return <Resume noun={noun} send={(verb) => call(`post /v1/${resource}/{id}/${verb}`, { id })} />;
   }
-  const due = () => t.waiting.due;
-  const isEarly = reason === "due_time" && (state === "scheduled" || resource === "jobs");
+  const dueMessage = () => t.waiting.due;
+  const waitsForDueTime = reason === "due_time" && (state === "scheduled" || resource === "jobs");
   if (resource === "tasks") {
     // Triggering a recurring task adds an occurrence, and does not end a backoff.
-    if (!isEarly && (reason !== "backoff" || isRecurring)) return null;
-    const label = isEarly ? t.waiting.runNow : t.waiting.retryNow;
+    if (!waitsForDueTime && (reason !== "backoff" || isRecurring)) return null;
+    const label = waitsForDueTime ? t.waiting.runNow : t.waiting.retryNow;
     return (
       <DialogButton
         label={label}
@@ -118,12 +119,14 @@ function ReleaseItem({ reason, item }: { reason: Api["WaitingReason"]; item: Wai
       />
     );
   }
-  if (isEarly) {
-    const start = () => call(`patch /v1/${resource}/{id}`, { id }, { delay: "0s" }).then(due);
+  if (waitsForDueTime) {
+    const start = () => call(`patch /v1/${resource}/{id}`, { id }, { delay: "0s" }).then(dueMessage);
     return <ConfirmButton label={t.waiting.runNow} question={t.waiting.runNowQuestion(title)} run={start} />;
   }
   if (reason === "backoff" && resource === "jobs")
-    return <ActionButton label={t.waiting.retryNow} run={() => call("post /v1/jobs/{id}/retry", { id }).then(due)} />;
+    return (
+      <ActionButton label={t.waiting.retryNow} run={() => call("post /v1/jobs/{id}/retry", { id }).then(dueMessage)} />
+    );
   return null;
 }
 

@@ -244,7 +244,8 @@ class JobDefinition(Generic[P, R]):
 
     def handle(self, id: str, *, queue: Optional[str] = None) -> JobHandle[R]:
         """Returns a handle for a job ID, or for `key:KEY`. `queue` overrides the declared one."""
-        return JobHandle(self, id, queue or self.queue if id.startswith("key:") else None)
+        is_key = id.startswith("key:")
+        return JobHandle(self, id, (queue or self.queue) if is_key else None)
 
     def put_schedule(
         self, name: str, payload: P, **options: Unpack[JobScheduleOptions]

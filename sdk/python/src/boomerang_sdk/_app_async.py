@@ -246,7 +246,8 @@ class AsyncJobDefinition(Generic[P, R]):
 
     def handle(self, id: str, *, queue: Optional[str] = None) -> AsyncJobHandle[R]:
         """Returns a handle for a job ID, or for `key:KEY`. `queue` overrides the declared one."""
-        return AsyncJobHandle(self, id, queue or self.queue if id.startswith("key:") else None)
+        is_key = id.startswith("key:")
+        return AsyncJobHandle(self, id, (queue or self.queue) if is_key else None)
 
     async def put_schedule(
         self, name: str, payload: P, **options: Unpack[JobScheduleOptions]

@@ -154,7 +154,7 @@ class Boomerang:
             "Content-Type": "application/json",
             **_requests.authorization(client, password, "" if callable(key) else key),
         }
-        format_headers(self._headers)
+        format_headers(self._headers)  # Raises if a value is invalid.
         self._namespace = namespace
         self._default_query = _requests.target("", {"namespace": namespace})
         self._timeout = to_seconds(timeout, "timeout")
@@ -208,22 +208,16 @@ class Boomerang:
 
     def list_task_attempts(self, id: str) -> list[TaskAttempt]:
         """Returns the last ten attempts of the latest occurrence that has any, newest first."""
-        return [
-            TaskAttempt.of(item)
-            for item in (self._request("GET", resource_path("tasks", id, "/attempts")))["attempts"]
-        ]
+        response = self._request("GET", resource_path("tasks", id, "/attempts"))
+        return [TaskAttempt.of(item) for item in response["attempts"]]
 
     def get_task_history(self, id: str) -> list[Occurrence]:
         """Returns the outcomes of the task's finished occurrences (due times), newest first.
 
         The history remains available after the task finishes, for one day by default.
         """
-        return [
-            Occurrence.of(item)
-            for item in (self._request("GET", resource_path("tasks", id, "/history")))[
-                "occurrences"
-            ]
-        ]
+        response = self._request("GET", resource_path("tasks", id, "/history"))
+        return [Occurrence.of(item) for item in response["occurrences"]]
 
     def get_task_next_times(self, id: str, *, limit: int = 10) -> list[datetime]:
         """Returns the task's upcoming due times as currently known, or none while it is paused.
@@ -323,11 +317,8 @@ class Boomerang:
         none is delivered and `InvalidRequest` is raised.
         """
         time_range = _requests.to_wire({"from": from_, "until": until})
-        return int(
-            (self._request("POST", resource_path("tasks", id, "/backfill"), time_range))[
-                "occurrences"
-            ]
-        )
+        response = self._request("POST", resource_path("tasks", id, "/backfill"), time_range)
+        return int(response["occurrences"])
 
     def put_schedule(self, name: str, **options: Unpack[ScheduleOptions]) -> ScheduleStored:
         """Creates or replaces a schedule, which calls back, submits a job or starts a run.
@@ -407,11 +398,9 @@ class Boomerang:
         A schedule can backfill up to 100,000 occurrences, which are delivered one at a time.
         """
         time_range = _requests.to_wire({"from": from_, "until": until})
-        return int(
-            (self._request("POST", resource_path("schedules", name, "/backfill"), time_range))[
-                "occurrences"
-            ]
-        )
+        path = resource_path("schedules", name, "/backfill")
+        response = self._request("POST", path, time_range)
+        return int(response["occurrences"])
 
     def pause_schedule(self, name: str, *, note: Optional[str] = None) -> Paused:
         """Pauses a schedule. Due times that pass while it is paused are skipped.
@@ -682,7 +671,8 @@ class Boomerang:
                 resource_path("jobs", id, "/logs"), query, math.inf if follow else 0.0
             )
             for chunk in page["chunks"]:
-                data, stderr = decode_field(chunk, "text"), chunk.get("stderr", False)
+                data = decode_field(chunk, "text")
+                stderr = chunk.get("stderr", False)
                 yield LogChunk(
                     decoders[stderr].decode(data.encode() if isinstance(data, str) else data),
                     stderr,
@@ -755,7 +745,8 @@ class Boomerang:
 
         secret: signs the callbacks that set `signed`.
         """
-        path, query = resource_path("workflows", workflow.name), {"validate_only": validate_only}
+        path = resource_path("workflows", workflow.name)
+        query = {"validate_only": validate_only}
         headers = {"Boomerang-Secret": secret} if secret else {}
         return StoredWorkflow.of(
             self._request("PUT", path, workflow.definition, query=query, headers=headers)
@@ -963,11 +954,9 @@ class Boomerang:
         body = _requests.to_wire(
             {"by": None if by is None else duration_to_wire(by, "by"), "to": to, "timeout": timeout}
         )
-        return parse_timestamp(
-            (self._request("POST", "/v1/clock/advance", body, wait=to_seconds(timeout, "timeout")))[
-                "now"
-            ]
-        )
+        wait = to_seconds(timeout, "timeout")
+        response = self._request("POST", "/v1/clock/advance", body, wait=wait)
+        return parse_timestamp(response["now"])
 
     def _bulk(
         self, path: str, filter: Mapping[str, Any], all: bool, dry_run: bool, wait: bool
@@ -975,10 +964,8 @@ class Boomerang:
         wire = _requests.filter_to_wire(filter)
         if isinstance(wire.get("label"), str):
             wire["label"] = [wire["label"]]
-        body, headers = (
-            {"filter": wire, "all": all, "dry_run": dry_run},
-            {"Idempotency-Key": str(uuid.uuid4())},
-        )
+        body = {"filter": wire, "all": all, "dry_run": dry_run}
+        headers = {"Idempotency-Key": str(uuid.uuid4())}
         change = BulkChange.of(self._request("POST", path, body, headers=headers, idempotent=True))
         while wait and change.state == "running":
             time.sleep(_BULK_POLL_SECONDS)
@@ -1024,7 +1011,7 @@ class Boomerang:
         headers = _tracing.request_headers()
         if traceparent:
             headers["traceparent"] = traceparent
-            format_headers(headers)
+            format_headers(headers)  # Raises if the value is invalid.
         return Created.of(
             self._coalesce(Group(kind, _requests.queue_of(item), tuple(headers.items())), item)
         )
@@ -1042,6 +1029,7 @@ class Boomerang:
         if coalescer is None or coalescer.runtime != Runtime.current():
             coalescer = self._coalescer = Coalescer()
         outcome = coalescer.submit(self, group, body, attempts)
+        # The outcome is a result, an error, or `None` if the item needs a request of its own.
         while not isinstance(outcome, dict):
             if outcome:
                 time.sleep(attempts.retry_delay(outcome))
@@ -1067,10 +1055,8 @@ class Boomerang:
     ) -> list[Union[Created, BoomerangError]]:
         def send(items: list[bytes]) -> list[Union[Created, BoomerangError]]:
             # Never ask for a redirect: the items can belong to shards with different leaders.
-            target, body = (
-                self._target(f"/v1/{kind}/batch"),
-                _requests.batch_body(kind, queue, items),
-            )
+            target = self._target(f"/v1/{kind}/batch")
+            body = _requests.batch_body(kind, queue, items)
             request_attempts = self._attempts(idempotent=True)
             response = self._retry(
                 request_attempts, "POST", target, body, _tracing.request_headers()
@@ -1081,6 +1067,7 @@ class Boomerang:
                 for result in sent
             ]
 
+        # Each item's last response decides whether to retry it. Its result reflects all attempts.
         latest = send(batch)
         results = list(latest)
         attempts = self._attempts(idempotent=True)
@@ -1146,7 +1133,9 @@ class Boomerang:
         content = (
             b"" if body is None else body if isinstance(body, bytes) else _requests.encode(body)
         )
-        target, traffic = self._target(path, query), "polls" if wait else traffic
+        target = self._target(path, query)
+        if wait:
+            traffic = "polls"
         is_state_change = changes_state(method, path)
         if is_state_change or claim:
             headers = {

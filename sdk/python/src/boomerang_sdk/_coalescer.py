@@ -146,7 +146,8 @@ class Coalescer:
             raise
 
     def _send(self, client: Boomerang, batch: _Batch) -> None:
-        group, deadline = batch.group, monotonic() + _SLOT_WAIT_MAX
+        group = batch.group
+        deadline = monotonic() + _SLOT_WAIT_MAX
         with self._state.lock:
             self._state.until(
                 lambda: self._in_flight.get(group, 0) < _IN_FLIGHT_MAX
@@ -161,6 +162,7 @@ class Coalescer:
             batch.outcomes = self._request(client, group, batch.calls)
 
     def _request(self, client: Boomerang, group: Group, calls: list[_Call]) -> list[Any]:
+        """Returns an outcome for each call, in the form that `submit` returns."""
         # The oldest call has the earliest deadline.
         attempts = calls[0].attempts
         # Another call may have moved on to the next node while these were waiting.

@@ -149,7 +149,8 @@ class AsyncCoalescer:
             raise
 
     async def _send(self, client: AsyncBoomerang, batch: _Batch) -> None:
-        group, deadline = batch.group, monotonic() + _SLOT_WAIT_MAX
+        group = batch.group
+        deadline = monotonic() + _SLOT_WAIT_MAX
         with self._state.lock:
             await self._state.until(
                 lambda: self._in_flight.get(group, 0) < _IN_FLIGHT_MAX
@@ -164,6 +165,7 @@ class AsyncCoalescer:
             batch.outcomes = await self._request(client, group, batch.calls)
 
     async def _request(self, client: AsyncBoomerang, group: Group, calls: list[_Call]) -> list[Any]:
+        """Returns an outcome for each call, in the form that `submit` returns."""
         # The oldest call has the earliest deadline.
         attempts = calls[0].attempts
         # Another call may have moved on to the next node while these were waiting.

@@ -127,15 +127,16 @@ _SCALARS: dict[Any, Codec] = {
 
 
 def _literal(choices: Collection[Any]) -> Codec:
-    pairs = [(choice, choice.value if isinstance(choice, Enum) else choice) for choice in choices]
+    members = list(choices)
+    stored = [member.value if isinstance(member, Enum) else member for member in members]
 
-    def convert(source: int, value: Any) -> Any:
-        for pair in pairs:
-            if type(pair[source]) is type(value) and pair[source] == value:
-                return pair[1 - source]
-        raise ValidationError(f"expected one of {[pair[source] for pair in pairs]}")
+    def convert(sources: list[Any], targets: list[Any], value: Any) -> Any:
+        for source, target in zip(sources, targets):
+            if type(source) is type(value) and source == value:
+                return target
+        raise ValidationError(f"expected one of {sources}")
 
-    return Codec(partial(convert, 0), partial(convert, 1))
+    return Codec(partial(convert, members, stored), partial(convert, stored, members))
 
 
 def _optional(member: Codec) -> Codec:
@@ -304,7 +305,7 @@ def _pydantic(model: Any) -> Codec:
 def _compile(hint: Any, compiled: dict[Any, Codec]) -> Codec:
     if found := _SCALARS.get(Any if isinstance(hint, TypeVar) else hint) or compiled.get(hint):
         return found
-    if hasattr(hint, "__supertype__"):
+    if hasattr(hint, "__supertype__"):  # A `NewType`.
         return _compile(hint.__supertype__, compiled)
     kind = typing.get_origin(hint) or hint
     arguments = typing.get_args(hint)
@@ -312,10 +313,9 @@ def _compile(hint: Any, compiled: dict[Any, Codec]) -> Codec:
         return _literal(arguments)
     members = [_compile(argument, compiled) for argument in arguments if argument is not ...]
     if kind in (Union, getattr(types, "UnionType", Union)):
-        is_optional = len(arguments) == 2 and type(None) in arguments
-        return (
-            _optional(members[1 - arguments.index(type(None))]) if is_optional else _union(members)
-        )
+        if len(arguments) == 2 and type(None) in arguments:
+            return _optional(members[1] if arguments[0] is type(None) else members[0])
+        return _union(members)
     if kind in (list, abc.Sequence, tuple, set, frozenset):
         is_fixed = kind is tuple and bool(arguments) and ... not in arguments
         return _sequence(

@@ -2,7 +2,14 @@
 """Durable steps. Each attempt runs the handler from the top, and stored steps return at once.
 
 A branch cannot continue past a step that is pending or will be retried. Once no other branch runs a
-step, it gets `Suspended`, and the attempt ends whatever the handler does then.
+step, it gets `Suspended`, and the attempt ends whatever the handler does then. A branch is the
+handler, or a thread or task that it starts. Two rules of docs/reference/job-steps.md apply:
+
+- Retrying a failed job reopens a failed step, so that it runs again, unless the handler survived
+  the failure: it recorded another step after seeing it. So a branch sees a failure only once the
+  other branches are idle, and the failure that ends the job is recorded again, which reopens it.
+- A branch that reaches a step after the suspension wakes the job and raises its `linger`: how long
+  later attempts stay idle before they suspend.
 """
 
 from __future__ import annotations
@@ -56,6 +63,7 @@ _NAME_BYTES_MAX = 128
 _BRANCH_QUIET_SECONDS = 0.05
 # On a test node, how long a slow branch has to reach its stored steps.
 _REPLAY_LINGER_SECONDS = 3.0
+_LINGER_MARGIN_SECONDS = 0.25
 _CONTROL_CHARACTER = re.compile(r"[\x00-\x1f\x7f-\x9f]")
 
 
@@ -109,18 +117,24 @@ class Context(Steps):
         self._stored = {_identity(step): step for step in lease._claim.get("steps", [])}
         # For each kind and name: how often it was used, and by which task.
         self._uses: dict[tuple[str, str], tuple[int, object]] = {}
-        self._active_steps = self._held_failures = 0
-        # Changes whenever a branch makes progress.
-        self._turn = 0
+        self._active_steps = 0
+        # The branches that have a failure to raise, and wait for the others to be idle.
+        self._deferred_failures = 0
+        # Increases whenever a branch makes progress.
+        self._progress_count = 0
         # Why no step may start: a stop, a snooze or a mistake.
         self._ending: Optional[BaseException] = None
         # The error of the first step that will be retried.
         self._step_error: Optional[Exception] = None
         self._suspension = Suspended(("suspend", {}))
+        # 0 until a branch gets `_suspension`.
         self._suspended_at = 0.0
         self._suspended_tasks: set[object] = set()
         self._handler_task = Runtime.current_task()
-        self._has_returned = self._is_closed = False
+        # Once the handler has ended, any further error comes from its middleware.
+        self._has_returned = False
+        # Whether the attempt's outcome is final.
+        self._is_closed = False
 
     @property
     def stopped(self) -> Optional[StopReason]:
@@ -219,7 +233,7 @@ class Context(Steps):
     ) -> Any:
         error = None
         if self._is_unfinished(step):
-            with self._activity(step):
+            with self._active_step(step):
                 started_at = monotonic()
                 reset = current_step.set(step["name"])
                 try:
@@ -268,7 +282,7 @@ class Context(Steps):
         self, step: _Step, time: Union[Duration, datetime, None], read: Callable[[_Step], R]
     ) -> R:
         if self._is_unfinished(step):
-            with self._activity(step):
+            with self._active_step(step):
                 if isinstance(time, timedelta):
                     time = max(time, timedelta())
                 arguments = (
@@ -304,7 +318,7 @@ class Context(Steps):
                 ):
                     self._record(batch)
 
-            with self._activity(unfinished[0]):
+            with self._active_step(unfinished[0]):
                 new_job = partial(
                     job._new_job, options=options, omit=("key", "on_conflict", "dead_letters")
                 )
@@ -359,8 +373,8 @@ class Context(Steps):
                 task in self._suspended_tasks or sys.exc_info()[1] is self._suspension
             ):
                 raise self._suspension
-            used, user = self._uses.get((kind, name), (0, task))
-            if user is not task:
+            used, owner = self._uses.get((kind, name), (0, task))
+            if owner is not task:
                 self._end(
                     JobFailure(
                         f"two threads or tasks use step {name!r}, and could swap results: "
@@ -369,13 +383,13 @@ class Context(Steps):
                     )
                 )
             self._uses[kind, name] = used + count, task
-            self._turn += 1
+            self._progress_count += 1
         return [
             {"kind": kind, "name": name, "occurrence": used + 1 + index} for index in range(count)
         ]
 
     @contextmanager
-    def _activity(self, step: _Step) -> Iterator[None]:
+    def _active_step(self, step: _Step) -> Iterator[None]:
         """Admits a step that has not ended. The attempt's report waits for the block to end."""
         with self._lease._state.lock:
             self._check()
@@ -402,9 +416,10 @@ class Context(Steps):
         finally:
             with self._lease._state:
                 self._active_steps -= 1
-                self._turn += 1
+                self._progress_count += 1
 
     def _check(self) -> None:
+        """Raises the reason why no step may start, if there is one."""
         if not self._is_closed:
             self._lease._stop_if_due()
         if self._ending:
@@ -418,12 +433,13 @@ class Context(Steps):
 
     def _request_wakeup(self) -> None:
         """Makes the next attempt start at once, and wait for the branch that was too late."""
-        # The server ignores a wait that is no longer than the last. A branch that comes at once may
-        # only be reacting to the suspension, and must not wake the job again and again.
+        # Only a higher linger wakes the job. A branch that comes at once may merely be reacting to
+        # the suspension, so its linger does not build on the last, or the job would wake forever.
         lateness = monotonic() - self._suspended_at
-        linger = timedelta(
-            seconds=4 * lateness + 0.25 + 2 * self._linger * (lateness > _BRANCH_QUIET_SECONDS)
-        )
+        seconds = 4 * lateness + _LINGER_MARGIN_SECONDS
+        if lateness > _BRANCH_QUIET_SECONDS:
+            seconds += 2 * self._linger
+        linger = timedelta(seconds=seconds)
         self._suspension.report[1]["linger"] = duration_to_wire(linger, "linger")
         if self._is_closed and not self._step_error:
             Background(self._wake)
@@ -442,15 +458,16 @@ class Context(Steps):
         return stored is None or stored["state"] == "pending"
 
     def _is_started(self, step: _Step) -> bool:
-        """Whether the server needs no arguments for a pending step."""
+        """Whether the server has a pending step's arguments. One with an error must start again."""
         stored = self._stored.get(_identity(step))
         return stored is not None and not stored.get("error")
 
     def _outcomes(self, steps: list[_Step]) -> list[_Step]:
+        """Returns the stored steps, or raises `Suspended` if one is pending."""
         stored = [self._stored[_identity(step)] for step in steps]
         if any(step["state"] == "pending" for step in stored):
             linger = max(self._linger, _REPLAY_LINGER_SECONDS if self._unreached_step() else 0)
-            self._until_idle(linger, lambda: self._active_steps or self._held_failures)
+            self._until_idle(linger, lambda: self._active_steps or self._deferred_failures)
             with self._lease._state:
                 self._check()
                 if not self._is_closed:
@@ -458,16 +475,14 @@ class Context(Steps):
                 self._suspended_tasks.add(Runtime.current_task())
             raise self._suspension
         if any(step["state"] == "failed" for step in stored):
-            # The other branches go first, or their steps would count as having survived the
-            # failure.
             with self._lease._state.lock:
-                self._held_failures += 1
+                self._deferred_failures += 1
             try:
                 self._until_idle(0, lambda: self._active_steps)
             finally:
                 with self._lease._state:
-                    self._held_failures -= 1
-                    self._turn += 1
+                    self._deferred_failures -= 1
+                    self._progress_count += 1
         return stored
 
     def _until_idle(self, seconds: float, is_busy: Callable[[], object]) -> None:
@@ -478,14 +493,15 @@ class Context(Steps):
         def is_over() -> object:
             return self._ending or self._suspended_at or self._is_closed or self.stopped
 
-        turn = -1
+        last_seen: Optional[int] = None
         try:
-            while turn != self._turn and not is_over():
+            while last_seen != self._progress_count and not is_over():
                 self._lease._state.until(lambda: is_over() or not is_busy())
-                turn = self._turn
+                last_seen = self._progress_count
                 time.sleep(0)
                 self._lease._state.until(is_over, monotonic() + seconds)
-                turn -= bool(is_busy())
+                if is_busy():
+                    last_seen = None
         finally:
             if self.stopped and not self._is_closed:
                 self._check()
@@ -532,15 +548,16 @@ class Context(Steps):
         if self._active_steps:
             self._lease._state.until(lambda: not self._active_steps or self.stopped)
         # An async handler that has received `Suspended` as a value may fail because of that.
-        is_own_error = isinstance(error, Exception) and (
+        error_overrides_suspension = isinstance(error, Exception) and (
             Runtime.BRANCHES_SHARE_THREADS or self._has_returned
         )
         self._has_returned = True
-        if self._ending and not (
-            isinstance(self._ending, Suspended) and isinstance(error, Exception)
-        ):
+        error_overrides_snooze = isinstance(self._ending, Suspended) and isinstance(
+            error, Exception
+        )
+        if self._ending and not error_overrides_snooze:
             error = self._ending
-        elif self._suspended_at and not is_own_error:
+        elif self._suspended_at and not error_overrides_suspension:
             error = self._step_error or self._suspension
         error = error or self._step_error
         if isinstance(error, Suspended) or (error is None and self._active_steps):
@@ -582,7 +599,7 @@ class Context(Steps):
             raise
         except Exception as error:
             cause = error if isinstance(error, StepFailed) else error.__cause__
-            # Other steps may have followed this failure, but a retry of the job must reopen it.
+            # Record the failure again, so that a retry of the job reopens it.
             if isinstance(cause, StepFailed) and not self._ending:
                 self._record(cause._steps)
             raise

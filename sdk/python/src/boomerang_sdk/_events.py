@@ -44,7 +44,8 @@ class Events:
         attempts = self._client._attempts(idempotent=True)
         while not self._stopped.is_set():
             error: Optional[BoomerangError] = None
-            connection, connected = None, False
+            connection = None
+            connected = False
             try:
                 if self._after is None:
                     page = self._first_page(attempts.timeout)

@@ -43,7 +43,8 @@ class AsyncEvents:
         attempts = self._client._attempts(idempotent=True)
         while not self._stopped.is_set():
             error: Optional[BoomerangError] = None
-            connection, connected = None, False
+            connection = None
+            connected = False
             try:
                 if self._after is None:
                     page = await self._first_page(attempts.timeout)

@@ -3,6 +3,9 @@
 
 Until then, the request runs in the caller's thread or task. A race moves it to the background, so
 that the caller can start further requests and wait for whichever ends first.
+
+A hedge costs a token from the budget in `Nodes`, except for a call's first one that leaves a silent
+node. A node is silent if a hedge has overtaken it, and it has answered nothing else meanwhile.
 """
 
 from __future__ import annotations
@@ -68,7 +71,7 @@ class Race:
         # When to replace a request that has failed. That is a retry, so it needs no token.
         self._retry_at: Optional[float] = None
         self._tokens_spent = 0
-        self._has_moved = False
+        self._has_left_silent_node = False
 
     def run(self) -> Response:
         """Returns the first final response, or else the outcome of the last request to fail."""
@@ -97,9 +100,8 @@ class Race:
         if isinstance(outcome, Response):
             if error is None:
                 self._declare_winner(exchange)
-            self._nodes.record_response(
-                exchange.url, earns=error is None and not (self._tokens_spent or self._has_moved)
-            )
+            has_hedged = self._tokens_spent or self._has_left_silent_node
+            self._nodes.record_response(exchange.url, earns_tokens=error is None and not has_hedged)
         self._in_flight.remove(exchange)
         self._attempts.url = exchange.url
         if error and self._in_flight:
@@ -110,18 +112,21 @@ class Race:
         return outcome
 
     def _hedge_or_wait(self) -> None:
+        """Starts the next request if it is due and paid for. Otherwise waits for a change."""
         attempts = self._attempts
         newest = self._in_flight[-1]
         due = self._retry_at or newest.overdue_at
         now = monotonic()
         if now >= attempts.deadline or (newest.is_sent and not attempts.idempotent):
             self._state.until(self._ended)
-        elif now < due and (self._retry_at or not self._may_move()):
+        elif now < due and (self._retry_at or not self._may_leave_silent_node()):
             self._state.until(
-                lambda: self._ended() or (not self._retry_at and self._may_move()), due
+                lambda: self._ended() or (not self._retry_at and self._may_leave_silent_node()), due
             )
-        elif not self._retry_at and not self._pay():
-            self._state.until(lambda: self._ended() or self._may_move(), now + _RECHECK_SECONDS)
+        elif not self._retry_at and not self._pay_for_hedge():
+            self._state.until(
+                lambda: self._ended() or self._may_leave_silent_node(), now + _RECHECK_SECONDS
+            )
         else:
             if len(self._in_flight) == _IN_FLIGHT_MAX:
                 # The oldest request stays, or a call that is merely slow could never finish.
@@ -132,14 +137,17 @@ class Race:
             )
             self._start(self._create(self._last_url))
 
-    def _may_move(self) -> bool:
+    def _may_leave_silent_node(self) -> bool:
         """Whether the node has turned out to be silent while this call was waiting for it."""
         newest = self._in_flight[-1]
-        return not self._has_moved and self._nodes.silent_at[newest.url] >= newest.started_at
+        return (
+            not self._has_left_silent_node
+            and self._nodes.silent_at[newest.url] >= newest.started_at
+        )
 
-    def _pay(self) -> bool:
-        if self._may_move():
-            self._has_moved = True
+    def _pay_for_hedge(self) -> bool:
+        if self._may_leave_silent_node():
+            self._has_left_silent_node = True
         elif self._nodes.take_token():
             self._tokens_spent += 1
         else:
@@ -147,15 +155,16 @@ class Race:
         return True
 
     def _declare_winner(self, winner: Exchange) -> None:
+        """Cancels the other requests, and makes later calls avoid the overtaken nodes."""
         overtaken = self._in_flight[: self._in_flight.index(winner)]
         if winner is not self._first:
             self._nodes.url = winner.url
-        # In an overload, a hedge is as slow as the request before it.
+        # A fast hedge is refunded: in an overload, it would be as slow as the request before it.
         if overtaken and monotonic() < winner.overdue_at:
             self._nodes.refund(self._tokens_spent)
         for exchange in overtaken:
-            is_known = self._nodes.silent_at[exchange.url] >= exchange.started_at
-            if not is_known and self._nodes.record_overtaken(
+            is_marked_silent = self._nodes.silent_at[exchange.url] >= exchange.started_at
+            if not is_marked_silent and self._nodes.record_overtaken(
                 exchange.url, since=self._first.started_at + self._first.wait
             ):
                 for state in self._races.waiting:

@@ -220,12 +220,13 @@ class Exchange:
         self._is_cancelled = False
 
     def run_until_overdue(self) -> Optional[Response]:
-        """Returns `None` if the request is overdue, and the caller can do something about it."""
+        """Returns `None` if the request is overdue, and an `Race` must continue it."""
         pause_at = self.overdue_at
         try:
             self.connect(min(pause_at, self.deadline))
             self.send()
-            # Only a race can leave a silent node before a longer wait has ended.
+            # A longer poll pauses before it is overdue, because only a race notices that another
+            # call has found its node silent.
             pause_at = (
                 pause_at + min(self.wait, LONG_POLL_SECONDS_MIN)
                 if self._attempts.idempotent
@@ -363,14 +364,16 @@ class Http:
         if response is None:
             return Race(state.races, attempts, exchange, create).run()
         exchange.close()
-        attempts.nodes.record_response(url, earns=response.status < 400)
+        attempts.nodes.record_response(url, earns_tokens=response.status < 400)
         return response
 
     def stream(
         self, url: str, target: str, headers: Mapping[str, str], timeout: float
     ) -> tuple[Response, Connection]:
         """Sends a GET request on a new connection. The caller reads the body and closes it."""
-        deadline, route, connection = monotonic() + timeout, self._routes[url], Connection(url)
+        deadline = monotonic() + timeout
+        route = self._routes[url]
+        connection = Connection(url)
         request = route.format_request("GET", target, headers, b"")
         try:
             connection.open(route, self._ssl_context, deadline)

@@ -221,12 +221,13 @@ class AsyncExchange:
         self._is_cancelled = False
 
     async def run_until_overdue(self) -> Optional[Response]:
-        """Returns `None` if the request is overdue, and the caller can do something about it."""
+        """Returns `None` if the request is overdue, and an `AsyncRace` must continue it."""
         pause_at = self.overdue_at
         try:
             await self.connect(min(pause_at, self.deadline))
             self.send()
-            # Only a race can leave a silent node before a longer wait has ended.
+            # A longer poll pauses before it is overdue, because only a race notices that another
+            # call has found its node silent.
             pause_at = (
                 pause_at + min(self.wait, LONG_POLL_SECONDS_MIN)
                 if self._attempts.idempotent
@@ -364,14 +365,16 @@ class AsyncHttp:
         if response is None:
             return await AsyncRace(state.races, attempts, exchange, create).run()
         exchange.close()
-        attempts.nodes.record_response(url, earns=response.status < 400)
+        attempts.nodes.record_response(url, earns_tokens=response.status < 400)
         return response
 
     async def stream(
         self, url: str, target: str, headers: Mapping[str, str], timeout: float
     ) -> tuple[Response, AsyncConnection]:
         """Sends a GET request on a new connection. The caller reads the body and closes it."""
-        deadline, route, connection = monotonic() + timeout, self._routes[url], AsyncConnection(url)
+        deadline = monotonic() + timeout
+        route = self._routes[url]
+        connection = AsyncConnection(url)
         request = route.format_request("GET", target, headers, b"")
         try:
             await connection.open(route, self._ssl_context, deadline)

@@ -29,6 +29,11 @@ _PROGRESS_INTERVAL = 0.5
 _UNKNOWN_HANDLER_DELAY = "5s"
 # Seconds after a stop at which a handler that is still running is reported as stuck.
 _STUCK_AFTER = 5.0
+# The expiry time of a lease that the cluster has rejected as stale.
+_STALE = -math.inf
+# Special values of `_upkeep_at`.
+_UPKEEP_REQUESTED = -math.inf
+_UPKEEP_STARTED = math.inf
 
 
 class Lease:
@@ -53,7 +58,6 @@ class Lease:
         self._claim = claim
         self._duration = self.job.lease.total_seconds()
         self._heartbeat_interval = heartbeat_interval
-        # Set to minus infinity once the cluster rejects the lease as stale.
         self._expires_at = poll_sent_at + claim["valid_for_ms"] / 1_000
         self._timeout_at = (
             monotonic() + self.job.timeout.total_seconds() if self.job.timeout else math.inf
@@ -65,8 +69,8 @@ class Lease:
         self._started = self._finished = self._closed = False
         self._wake_worker = wake_worker
         self._heartbeat_due = self._next_heartbeat()
-        # When the worker must call `_start_upkeep`, or infinity once it has. Most jobs finish
-        # earlier, and so need no timers or background loops.
+        # When the worker must call `_start_upkeep`. Most jobs finish earlier, and so need no timers
+        # or background loops.
         self._upkeep_at = min(self._heartbeat_due, self._timeout_at, self._deadline)
 
     @property
@@ -130,7 +134,7 @@ class Lease:
         self._stop("timeout" if monotonic() >= self._timeout_at else "cancelled")
 
     def _lose(self) -> None:
-        self._expires_at = -math.inf
+        self._expires_at = _STALE
         self._stop("lease_lost")
 
     def _stop(self, reason: StopReason) -> None:
@@ -150,15 +154,15 @@ class Lease:
 
     def _request_upkeep(self) -> None:
         with self._state.lock:
-            if self._upkeep_at in (-math.inf, math.inf):
+            if self._upkeep_at in (_UPKEEP_REQUESTED, _UPKEEP_STARTED):
                 return
-            self._upkeep_at = -math.inf
+            self._upkeep_at = _UPKEEP_REQUESTED
         self._wake_worker()
 
     def _start_upkeep(self, executor: Executor) -> None:
         """Starts the loops that send heartbeats and logs and enforce the deadlines."""
         with self._state.lock:
-            self._upkeep_at = math.inf
+            self._upkeep_at = _UPKEEP_STARTED
         for loop in (self._deadline_loop, self._heartbeat_loop, self._upload_log_loop):
             executor.start(loop)
 
@@ -227,13 +231,14 @@ class Lease:
             )
 
     def _next_heartbeat(self) -> float:
+        """After a third of the remaining lease, with a minimum so that heartbeats cannot spin."""
         return monotonic() + min(
             self._heartbeat_interval, max(self._seconds_left / 3, self._duration / 20)
         )
 
     def _heartbeat_loop(self) -> None:
         due = self._heartbeat_due
-        while not self._closed and self._expires_at > -math.inf:
+        while not self._closed and self._expires_at > _STALE:
             now = monotonic()
             self._state.until(lambda: self._closed or self._progress, due)
             # New progress is sent early, at a limited rate until the handler has finished.
@@ -248,7 +253,8 @@ class Lease:
 
     def _heartbeat(self) -> bool:
         """Sends one heartbeat. Returns true if the cluster extended the lease or found it stale."""
-        progress, sent_at = self._progress, monotonic()
+        progress = self._progress
+        sent_at = monotonic()
         try:
             response: _wire.LeaseExtended = self._send("heartbeat", progress, "heartbeats")
         except StaleLease:
@@ -257,7 +263,7 @@ class Lease:
             self._logger.warning("job %s: heartbeat failed: %s", self.job.id, error.detail)
             return False
         with self._state:
-            if self._expires_at > -math.inf:
+            if self._expires_at > _STALE:
                 self._expires_at = max(self._expires_at, sent_at + response["valid_for_ms"] / 1_000)
             if self._progress is progress:
                 self._progress = {}

@@ -93,7 +93,8 @@ class _LoadMeter:
                 memory_percent,
             )
         self._is_overloaded = is_overloaded
+        cores = stat.count("\ncpu")
         self._usage = {
-            "cpu_millis": stat.count("\ncpu") * 10 * cpu_percent,
+            "cpu_millis": cores * 1_000 * cpu_percent // 100,
             "memory_bytes": used_kib << 10,
         }

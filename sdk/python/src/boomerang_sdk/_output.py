@@ -112,9 +112,8 @@ def encode_field(name: str, value: Any, bytes_max: int) -> dict[str, Any]:
 
 def completion(result: Any) -> Report:
     try:
-        return "complete", {} if result is None else encode_field(
-            "result", result, _RESULT_BYTES_MAX
-        )
+        fields = {} if result is None else encode_field("result", result, _RESULT_BYTES_MAX)
+        return "complete", fields
     except (TypeError, ValueError) as error:
         # Fail permanently: a retry would redo the work and hit the same error.
         raise JobFailure(f"the result cannot be stored: {error}", permanent=True) from None
@@ -129,10 +128,8 @@ def failure(error: BaseException, stopped: Optional[StopReason]) -> Report:
         )
     fields: dict[str, Any] = {}
     if isinstance(error, JobFailure):
-        text, fields = (
-            str(error),
-            _requests.to_wire({"retryable": not error.permanent, "delay": error.delay}),
-        )
+        text = str(error)
+        fields = _requests.to_wire({"retryable": not error.permanent, "delay": error.delay})
     elif stopped == "shutdown":
         return "release", {}
     else:
@@ -166,6 +163,7 @@ class LogBuffer:
     """Buffers the unsent part of a job log, and keeps the log's tail for the final report."""
 
     def __init__(self) -> None:
+        # Each has its data, and whether that is standard error.
         self._chunks: deque[tuple[bytes, bool]] = deque()
         self._written = 0
         self._sent = 0
@@ -180,10 +178,8 @@ class LogBuffer:
     def write(self, line: str, stderr: bool) -> None:
         data = f"{line}\n".encode(errors="replace")
         self.tail = (self.tail + data)[-_TAIL_BYTES:]
-        was_dropping, self._dropping = (
-            self._dropping,
-            self.pending_bytes + len(data) > _PENDING_BYTES_MAX,
-        )
+        was_dropping = self._dropping
+        self._dropping = self.pending_bytes + len(data) > _PENDING_BYTES_MAX
         if self._dropping:
             if was_dropping:
                 return

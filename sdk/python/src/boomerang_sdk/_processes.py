@@ -3,6 +3,10 @@
 The parent claims jobs and holds their leases, so a handler cannot delay a heartbeat. A child runs
 one job at a time, so killing it affects no other job. The child sends requests for its lease over a
 socket, and the parent only ever writes a job or a response, so a hung child cannot block it.
+
+The child sends `"ready"` once. For each claim that it then receives, it sends any number of
+`(method, arguments, options)`, each answered with `(stopped, seconds_left)`, and finally
+`("report", report)`. `None` in place of a claim makes it exit.
 """
 
 from __future__ import annotations
@@ -139,6 +143,7 @@ class ProcessWorker(Worker):
                 keeper.join()
 
     def _keep_child(self) -> None:
+        """Keeps one child running, and backs off if it fails to start."""
         failures = 0
         while not self._children_changed.until(
             lambda: self._is_closed, monotonic() + (backoff(failures) if failures else 0)
@@ -150,6 +155,7 @@ class ProcessWorker(Worker):
                 log.error("cannot start a handler process: %s", error)
                 continue
             with suppress(EOFError, OSError):
+                # Wait for "ready".
                 while not self._is_closed and child.receive() is None:
                     pass
                 if self._add(child):

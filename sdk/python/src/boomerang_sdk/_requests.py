@@ -26,6 +26,7 @@ _OBJECT_FIELDS = set(OBJECT_FIELDS)
 _BATCH_ITEMS_MAX = 1_000
 BATCH_BYTES_MAX = 1_000_000
 
+# See `random_key`.
 _SLOTS = 4_096
 _SLOT_WINDOW_SECONDS = 0.05
 
@@ -159,7 +160,8 @@ def batches(
     pending: dict[Optional[str], tuple[list[int], list[bytes]]] = {}
     sizes: dict[Optional[str], int] = {}
     for position, item in enumerate(items):
-        queue, body = queue_of(item), encode(item)
+        queue = queue_of(item)
+        body = encode(item)
         if queue in pending and (
             len(pending[queue][0]) == _BATCH_ITEMS_MAX
             or sizes[queue] + len(body) >= BATCH_BYTES_MAX

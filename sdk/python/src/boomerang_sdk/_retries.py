@@ -18,6 +18,7 @@ _BACKOFF_MAX = 5.0
 _REDIRECTS_MAX = 3
 # Retries without backoff if there is only one address, which may be that of a load balancer.
 _RECONNECTS_MAX = 2
+# How long calls avoid a silent node, which is one that has stopped responding.
 _SILENT_SECONDS = 10.0
 # The hedge budget also gains one token per second.
 _TOKENS_MAX = 20.0
@@ -120,9 +121,11 @@ class Nodes:
         rejected_by: the addresses of the earlier rejections. This method adds to it.
         """
         url = error._url
-        if url not in self.urls or (
-            len(rejected_by) >= _RECONNECTS_MAX if len(self) == 1 else set(rejected_by) - {url}
-        ):
+        if len(self) == 1:
+            is_repeated = len(rejected_by) >= _RECONNECTS_MAX
+        else:
+            is_repeated = any(other != url for other in rejected_by)
+        if url not in self.urls or is_repeated:
             return True
         if len(self) == 1 or not rejected_by:
             rejected_by.append(url)
@@ -130,13 +133,13 @@ class Nodes:
         self.rotate_from(url, is_down=True)
         return False
 
-    def record_response(self, url: str, earns: bool) -> None:
+    def record_response(self, url: str, earns_tokens: bool) -> None:
         self._responded_at[url] = time.monotonic()
-        if earns:
+        if earns_tokens:
             self._tokens += _TOKENS_PER_CALL
 
     def record_overtaken(self, url: str, since: float) -> bool:
-        """Notes that a hedge has won against `url`. Returns true if that node counts as silent.
+        """Notes that a hedge has won against `url`. Returns true if that node is newly silent.
 
         since: when its response was due.
         """

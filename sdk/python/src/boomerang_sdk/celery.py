@@ -79,11 +79,8 @@ def _ssl_context(setting: object) -> ssl.SSLContext:
         if isinstance(setting, Mapping)
         else {}
     )
-    if files.pop("cert_reqs", ssl.CERT_REQUIRED) != ssl.CERT_REQUIRED or files.keys() - {
-        "ca_certs",
-        "certfile",
-        "keyfile",
-    }:
+    skips_verification = files.pop("cert_reqs", ssl.CERT_REQUIRED) != ssl.CERT_REQUIRED
+    if skips_verification or files.keys() - {"ca_certs", "certfile", "keyfile"}:
         raise ValueError(
             "broker_use_ssl: Boomerang always verifies the server, "
             "so set only ca_certs, certfile and keyfile"
@@ -94,7 +91,9 @@ def _ssl_context(setting: object) -> ssl.SSLContext:
     return context
 
 
-class _Claim(NamedTuple):
+class _HeldJob(NamedTuple):
+    """A claimed job, until `settle` reports its outcome."""
+
     claimer: _Claimer
     lease: Lease
 
@@ -112,7 +111,7 @@ class _Inbox:
 
     def __init__(self) -> None:
         self._state = Monitor()
-        self._items: deque[Union[_Claim, BaseException]] = deque()
+        self._items: deque[Union[_HeldJob, BaseException]] = deque()
         # For an event loop: the first socket is readable exactly while there are items.
         self._sockets: Sequence[socket.socket] = ()
 
@@ -124,7 +123,7 @@ class _Inbox:
                     self._sockets[1].send(b"!")
             return self._sockets[0]
 
-    def put(self, items: Sequence[Union[_Claim, BaseException]]) -> None:
+    def put(self, items: Sequence[Union[_HeldJob, BaseException]]) -> None:
         with self._state:
             if self._sockets and items and not self._items:
                 self._sockets[1].send(b"!")
@@ -135,7 +134,7 @@ class _Inbox:
         self._state.until(lambda: self._items, deadline)
         return len(self._items)
 
-    def take(self) -> Optional[_Claim]:
+    def take(self) -> Optional[_HeldJob]:
         with self._state.lock:
             if not self._items:
                 return None
@@ -171,8 +170,8 @@ class _Claimer(Worker):
     def set_prefetch(self, prefetch: int) -> None:
         self._slots.resize(prefetch)
 
-    def claim_one(self) -> Optional[_Claim]:
-        # A message that the caller has just requeued must be available again.
+    def claim_one(self) -> Optional[_HeldJob]:
+        # Wait until the settled jobs are reported, so that a requeued message is available again.
         self._slots.until(
             lambda: len(self._slots.leases) == len(self._unsettled), monotonic() + _RELEASE_TIMEOUT
         )
@@ -185,10 +184,11 @@ class _Claimer(Worker):
 
     def settle(self, lease: Lease, report: _output.Report) -> None:
         """Sends the report in the background. Only the first report for a lease counts."""
+        outcome, fields = report
         with self._lifecycle.lock:
             if lease in self._unsettled:
                 self._unsettled.remove(lease)
-                self._reports.add(lease, (report[0], {"token": lease.token, **report[1]}))
+                self._reports.add(lease, (outcome, {"token": lease.token, **fields}))
 
     def retire(self) -> None:
         """Stops claiming. The threads end once the last job is settled."""
@@ -226,7 +226,7 @@ class _Claimer(Worker):
             for lease in leases:
                 if self._lifecycle.stopping or lease.stopped:
                     self.settle(lease, _RELEASE)
-            if claims := [_Claim(self, lease) for lease in leases if lease in self._unsettled]:
+            if claims := [_HeldJob(self, lease) for lease in leases if lease in self._unsettled]:
                 self._inbox.put(claims)
 
 
@@ -235,7 +235,7 @@ class _QoS(virtual.QoS):
 
     def __init__(self, channel: Channel) -> None:
         super().__init__(channel)
-        self.claims: dict[str, _Claim] = {}
+        self.claims: dict[str, _HeldJob] = {}
         """The unacknowledged messages, by delivery tag."""
 
     def append(self, message: Any, delivery_tag: str) -> None:
@@ -411,7 +411,7 @@ class Channel(virtual.Channel):
             self._claimer.retire()
             self._claimer = None
 
-    def deliver(self, claim: _Claim) -> bool:
+    def deliver(self, claim: _HeldJob) -> bool:
         """Calls the queue's consumer. Returns false if the job did not get that far."""
         if not claim.is_deliverable():
             claim.settle(_RELEASE)
@@ -422,7 +422,7 @@ class Channel(virtual.Channel):
             self.connection._callbacks[queue](message)
         return bool(message)
 
-    def _accept(self, claim: _Claim, no_ack: bool) -> Any:
+    def _accept(self, claim: _HeldJob, no_ack: bool) -> Any:
         """Returns the job's message, or `None` if the job has become a dead letter instead."""
         job = claim.lease.job
         # A connection can claim a job again while Celery still has the message of a lost lease.

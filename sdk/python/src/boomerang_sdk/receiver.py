@@ -80,6 +80,7 @@ class Receiver:
 
     def handle(self, headers: Headers, body: bytes) -> ReceiverResponse:
         """Handles one request and returns the response to send. `body` must be the raw bytes."""
+        # With a blocking handler and store, the coroutine never suspends, so it needs no loop.
         coroutine = self.handle_async(headers, body)
         try:
             coroutine.send(None)
@@ -137,7 +138,7 @@ class Receiver:
     ) -> list[bytes]:
         """Serves the receiver as a WSGI application."""
         headers = {
-            name[5:].replace("_", "-"): value
+            name.removeprefix("HTTP_").replace("_", "-"): value
             for name, value in environ.items()
             if name.startswith("HTTP_")
         }

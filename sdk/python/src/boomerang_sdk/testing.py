@@ -222,13 +222,10 @@ class DevNode:
         try:
             return f"http://{json.loads(line)['http']}"
         except (ValueError, LookupError, TypeError):
-            cause = (
-                f"it was not ready after {seconds:g} s"
-                if timed_out.is_set()
-                else f"it printed {line!r}"
-                if line
-                else "it exited"
-            )
+            if timed_out.is_set():
+                cause = f"it was not ready after {seconds:g} s"
+            else:
+                cause = f"it printed {line!r}" if line else "it exited"
             raise RuntimeError(
                 f"the Boomerang node did not start: {cause}. Its log:\n{self.log}"
             ) from None

@@ -111,8 +111,9 @@ export class ResponseParser implements HttpResponse {
       return;
     }
     const length = CONTENT_LENGTH.exec(head);
-    if (length ? REPEATED_CONTENT_LENGTH.test(head) : this.headers.get("Content-Length") !== null)
-      throw new Error("invalid Content-Length");
+    const isRepeated = length && REPEATED_CONTENT_LENGTH.test(head);
+    const isMalformed = !length && this.headers.get("Content-Length") !== null;
+    if (isRepeated || isMalformed) throw new Error("invalid Content-Length");
     this.#bodyBytesLeft = length ? Number(length[1]) : Infinity;
     if (!length) this.keepAlive = false;
   }

@@ -166,6 +166,7 @@ export async function startTestNode(options: TestNodeOptions = {}): Promise<Test
   const exited = new Promise<string>((resolve) => {
     child.on("error", (error) => resolve(error.message));
     child.on("close", (status, signal) => {
+      // The shell's statuses for a program that is not executable, or not found.
       const isMissing = status === 126 || status === 127;
       resolve(
         isMissing

@@ -42,8 +42,10 @@ export class NodeTransport implements Transport {
       const { method, url, target, headers, body = "", attempt } = request;
       let pool = this.#pools.get(url);
       if (!pool) this.#pools.set(url, (pool = new Pool(new URL(url), this.#secureContext)));
-      if (headers !== this.#headers)
-        [this.#headerLines, this.#headers] = [encodeHeaders(headers), headers];
+      if (headers !== this.#headers) {
+        this.#headerLines = encodeHeaders(headers);
+        this.#headers = headers;
+      }
       const length = method === "GET" ? "" : `Content-Length: ${Buffer.byteLength(body)}\r\n`;
       const message =
         `${method} ${pool.pathPrefix}${target} HTTP/1.1\r\n` +
@@ -162,7 +164,10 @@ class Connection {
     const host = pool.url.hostname.replace(/^\[|\]$/g, "");
     const onread = {
       buffer: READ_BUFFER,
-      callback: (length: number) => (this.#read(READ_BUFFER.subarray(0, length)), true),
+      callback: (length: number) => {
+        this.#read(READ_BUFFER.subarray(0, length));
+        return true;
+      },
     };
     const options = {
       host,
@@ -195,12 +200,8 @@ class Connection {
     this.#socket.ref();
     exchange.request.attempt.abort = this.#abort;
     if (this.#state !== "connecting") return this.#write();
-    this.#alarm.setBy(
-      (this.deadline = Math.min(
-        exchange.deadline,
-        performance.now() + exchange.request.attempt.connectTimeout,
-      )),
-    );
+    const { connectTimeout } = exchange.request.attempt;
+    this.#setDeadline(Math.min(exchange.deadline, performance.now() + connectTimeout));
   }
 
   close(): void {
@@ -212,7 +213,7 @@ class Connection {
 
   #write(): void {
     if (!this.#exchange) return;
-    this.#alarm.setBy((this.deadline = this.#exchange.deadline));
+    this.#setDeadline(this.#exchange.deadline);
     this.#exchange.maybeSent = true;
     this.#socket.write(this.#exchange.message);
   }
@@ -233,7 +234,7 @@ class Connection {
     if (!response.keepAlive || this.#socket.writableLength) return this.close();
     this.#state = "reused";
     this.#socket.unref();
-    this.#alarm.setBy((this.deadline = performance.now() + IDLE_TIMEOUT_MS));
+    this.#setDeadline(performance.now() + IDLE_TIMEOUT_MS);
     this.#pool.idle.push(this);
   }
 
@@ -247,6 +248,11 @@ class Connection {
   }
 
   readonly #abort = (): void => this.#fail(new Error("request aborted"));
+
+  #setDeadline(deadline: number): void {
+    this.deadline = deadline;
+    this.#alarm.setBy(deadline);
+  }
 
   #checkDeadline(): void {
     if (performance.now() < this.deadline) this.#alarm.setBy(this.deadline);

@@ -48,8 +48,9 @@ async function dryRun(operation: BulkOperation, request: Api["TaskBulkRequest"],
 }
 
 /**
- * Applies an action to all matching items. Submitting is disabled until a dry run finds some. With
- * `only`, the dialog displays the progress itself instead of opening the list of bulk changes.
+ * Applies an action to all matching items. Submitting is disabled until a dry run finds some.
+ * `only` fixes the action, and the dialog then displays the progress itself instead of opening the
+ * list of bulk changes.
  */
 export function BulkForm({ resource, filter, only }: Props & { only?: "retry" }) {
   const [verb, setVerb] = useState<Verb>(

@@ -20,6 +20,8 @@ export function ClusterPage() {
   const manageable = cluster?.placement === "etcd";
   const { state, node, leader } = route.use().search;
   const all = query.data?.groups ?? [];
+  // The system shard does not count.
+  const shardCount = all.length - 1;
   const groups = all.filter(
     (group) =>
       (!state || group.state === state) &&
@@ -32,7 +34,7 @@ export function ClusterPage() {
       actions={
         all.length > 0 && (
           <>
-            <DialogButton label={t.cluster.rebalance} dialog={<Rebalance shards={all.length - 1} />} />
+            <DialogButton label={t.cluster.rebalance} dialog={<Rebalance shards={shardCount} />} />
             <DialogButton label={t.cluster.verifyAll} dialog={<VerifyDialog shards={all.map(shardName)} />} />
           </>
         )

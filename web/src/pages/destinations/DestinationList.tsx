@@ -14,6 +14,7 @@ import { ActionButton, ConfirmButton, DialogButton, PauseResumeButton } from "..
 import { AllowedNetworks } from "./AllowedNetworks";
 import { DestinationForm, isBroker, RotateSecrets, testDestination } from "./forms";
 
+/** Renders each text on its own line, and skips a 0, as `count && text` yields. */
 const lines = (...texts: (string | 0)[]) => texts.map((text, index) => text !== 0 && <div key={index}>{text}</div>);
 
 export function DestinationList() {

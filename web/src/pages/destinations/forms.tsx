@@ -64,7 +64,8 @@ export async function testDestination(name: string, unsaved?: Api["NewDestinatio
 function BrokerFields({ url, destination }: { url: string; destination?: Api["Destination"] }) {
   const stored = destination?.credential_names ?? [];
   const texts = t.destinations.broker;
-  const hasStored = (isTls: boolean) => stored.some((name) => name.startsWith("tls.") === isTls);
+  const hasStoredTls = stored.some((name) => name.startsWith("tls."));
+  const hasStoredCredentials = stored.some((name) => !name.startsWith("tls."));
   return (
     <>
       {stored.length > 0 && <p>{texts.storedHint(stored)}</p>}
@@ -82,7 +83,7 @@ function BrokerFields({ url, destination }: { url: string; destination?: Api["De
       </div>
       {!url.startsWith("amqp") && <Field label={texts.token} name="credentials.token" />}
       {url.startsWith("nats") && <TextArea label={texts.nkey} name="credentials.nkey" rows={2} />}
-      {hasStored(false) && <Checkbox label={texts.removeCredentials} name="credentials.remove" />}
+      {hasStoredCredentials && <Checkbox label={texts.removeCredentials} name="credentials.remove" />}
       {/^(\w+\+tls|amqps):/.test(url) && (
         <>
           <TextArea label={texts.ca} name="tls.ca" rows={2} hint={texts.caHint} />
@@ -90,7 +91,7 @@ function BrokerFields({ url, destination }: { url: string; destination?: Api["De
           <TextArea label={texts.key} name="tls.key" rows={2} />
         </>
       )}
-      {hasStored(true) && <Checkbox label={texts.removeTls} name="tls.remove" />}
+      {hasStoredTls && <Checkbox label={texts.removeTls} name="tls.remove" />}
     </>
   );
 }

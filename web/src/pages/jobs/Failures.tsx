@@ -21,6 +21,7 @@ const FILTERS = [
   { name: "error", label: t.failures.errorContains },
 ];
 
+/** A retry skips failed child jobs. */
 const hasRetryable = (group: Api["JobFailureGroup"]) => group.retrying > 0 || group.failed > group.failed_children;
 
 export function FailurePage() {
@@ -50,7 +51,8 @@ export function Failures({ queue, groupsMax = Infinity }: { queue?: string; grou
   const { data } = query;
   const retryButton = (label: string, filter: QueryParams) =>
     can.change() && <DialogButton label={label} dialog={<BulkForm resource="jobs" only="retry" filter={filter} />} />;
-  // Without `cause` or `failed_after`, a retry would skip the jobs that are retrying.
+  // Without `cause` or `failed_after`, a retry would skip the jobs that are retrying. So the period
+  // "all" is sent as a time before any failure.
   const allFilter = { ...data?.filter, failed_after: data?.filter.failed_after ?? new Date(1).toISOString() };
   const groupFilter = ({ queue, handler, cause }: Api["JobFailureGroup"]) => ({
     ...data?.filter,

@@ -39,7 +39,10 @@ const COMMON_FILTERS = ["key", "label", "state", "queue"];
 const FILTERS = [...itemFilters(["scheduled", "queued", "running", "waiting", "retrying"]), ...JOB_FILTERS].map(
   (filter) => ({ ...filter, folded: !filter.hiddenIfEmpty && !COMMON_FILTERS.includes(filter.name) }),
 );
-/** A child has its parent's values for these filters, so it would crowd the parent out. */
+/**
+ * Child jobs stay hidden unless another filter than these is set. A child tends to match these when
+ * its parent does, so children would crowd their parents out.
+ */
 const INHERITED_FILTERS = ["label", "client", "created_after", "created_before"];
 
 export function JobList() {

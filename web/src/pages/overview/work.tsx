@@ -21,9 +21,9 @@ export function WorkTiles() {
   const workers = useApi("get /v1/workers", { limit: 1000 }, { pollMs: 10_000 });
   const approvals = useApprovalCount();
   const waiting = useApi("get /v1/jobs", { state: "waiting", limit: 100 }, { pollMs: 10_000 }).data;
-  const signals = waiting?.jobs.filter((job) => job.waiting_on?.reason === "signal").length;
-  const waits = queues.data?.queues.map(({ oldest }) => (oldest ? serverNow() - millis(oldest) : 0));
-  const jobs = (count: JobCount) => queues.data && formatCount(count, queues.data.queues);
+  const awaitingSignal = waiting?.jobs.filter((job) => job.waiting_on?.reason === "signal").length;
+  const queueWaitsMs = queues.data?.queues.map(({ oldest }) => (oldest ? serverNow() - millis(oldest) : 0));
+  const jobCount = (count: JobCount) => queues.data && formatCount(count, queues.data.queues);
   const { backlog, notDue, running, failed } = JOB_COUNTS;
   const dead = workers.data?.workers.filter(({ state }) => state === "dead").length ?? 0;
   const alive = workers.data && formatNumber(workers.data.workers.length - dead) + (workers.data.next ? "+" : "");
@@ -33,20 +33,20 @@ export function WorkTiles() {
         <Tile
           title={t.overview.jobBacklog}
           href={link("queues")}
-          value={jobs(backlog)}
-          note={queues.data && t.overview.notDue(jobs(notDue)!)}
+          value={jobCount(backlog)}
+          note={queues.data && t.overview.notDue(jobCount(notDue)!)}
         />
         <Tile
           title={t.overview.longestWait}
           href={link("queues")}
-          value={waits && formatDuration(Math.max(0, ...waits))}
+          value={queueWaitsMs && formatDuration(Math.max(0, ...queueWaitsMs))}
         />
-        <Tile title={t.overview.runningJobs} href={listLink("jobs", { state: "running" })} value={jobs(running)} />
+        <Tile title={t.overview.runningJobs} href={listLink("jobs", { state: "running" })} value={jobCount(running)} />
         <Tile
           title={t.overview.failedJobs}
           href={listLink("failures", { failed: "all" })}
-          value={jobs(failed)}
-          tone={queues.data && jobs(failed) !== "0" && "bad"}
+          value={jobCount(failed)}
+          tone={queues.data && jobCount(failed) !== "0" && "bad"}
         />
         <Tile
           title={t.workers}
@@ -54,11 +54,11 @@ export function WorkTiles() {
           value={alive}
           note={dead > 0 && <span className="badge bad">{t.overview.deadWorkers(dead)}</span>}
         />
-        {Boolean(signals) && (
+        {Boolean(awaitingSignal) && (
           <Tile
             title={t.overview.awaitingSignal}
             href={listLink("jobs", { state: "waiting" })}
-            value={`${signals}${waiting?.next ? "+" : ""}`}
+            value={`${awaitingSignal}${waiting?.next ? "+" : ""}`}
           />
         )}
         {approvals && <Tile title={t.overview.yourApprovals} href={link("approvals")} value={approvals} tone="warn" />}

@@ -27,18 +27,16 @@ export function TaskList() {
   const can = usePermissions();
   const filter = useTaskFilter();
   const query = useApi("get /v1/tasks", { ...filter, ...usePaging(), at: route.use().search.at }, { live: true });
+  // Jumping needs a list that is sorted by due time.
+  const mayJumpToTime =
+    !filter.name && !filter.name_prefix && !filter.name_part && !filter.key && !filter.finished && !isFinished(filter);
   return (
     <Page
       title={t.tasksTitle}
       actions={
         <>
           <TaskCount listLoaded={query.isSuccess} />
-          {!filter.name &&
-            !filter.name_prefix &&
-            !filter.name_part &&
-            !filter.key &&
-            !filter.finished &&
-            !isFinished(filter) && <DialogButton label={t.tasks.jumpToTime} dialog={<JumpToTime />} />}
+          {mayJumpToTime && <DialogButton label={t.tasks.jumpToTime} dialog={<JumpToTime />} />}
           <BulkButton resource="tasks" filter={filter} />
           {can.create && <DialogButton primary label={t.createTask} dialog={<CreateTask />} />}
         </>

@@ -55,6 +55,7 @@ export function EditTask({ task }: { task: Api["Task"] }) {
       ...readEditedPayload(values, task),
       ...readFailureFields(values, task),
     };
+    // The field is less precise than the stored time, so compare what it displays.
     if (change.due && task.due && wallTime(change.due, zone) === wallTime(task.due, zone)) change.due = undefined;
     // An omitted field is unchanged, so only an empty string removes the URL.
     const deadLetters = change.dead_letters ?? "";

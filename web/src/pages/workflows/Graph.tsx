@@ -44,6 +44,7 @@ export function Graph({ nodes, steps }: Props) {
 
   useEffect(() => {
     const container = ref.current!;
+    // A child step, such as `resize[3]`, has no box, so scroll to its fan-out.
     const step = positioned.find(({ node }) => node.id === selected?.split("[")[0]);
     if (step && !container.contains(document.activeElement))
       container.scrollTo(step.x - container.clientWidth / 2, step.y - container.clientHeight / 2);

@@ -22,7 +22,9 @@ function noteOf(step: Api["Step"]) {
   if (waiting_on?.reason === "backoff") return t.waiting.nextAttempt(attempts, step.attempts_max);
   // The row already says what a sleep or a fan-out waits for.
   if (waiting_on) return ["due_time", "child"].includes(waiting_on.reason) ? undefined : waiting_on.message;
-  return attempts > 1 ? t.timeline.attempts(attempts) : state === "failed" ? undefined : step.reason;
+  if (attempts > 1) return t.timeline.attempts(attempts);
+  // A failed step shows its reason as its error.
+  return state === "failed" ? undefined : step.reason;
 }
 
 function stepSpan(step: Api["Step"], attempts: Span[] = []): Span {

@@ -12,6 +12,8 @@ import { ConfirmButton, DialogButton } from "../../ui/buttons";
 import { Graph } from "./Graph";
 import { StartRun, WorkflowForm } from "./forms";
 
+const WHOLE_DEFINITION_STEPS_MAX = 200;
+
 export function WorkflowPage({ id: name }: { id: string }) {
   const query = useApi(
     "get /v1/workflows/{name}",
@@ -56,7 +58,7 @@ function Versions({ version, latest_version }: Api["Workflow"]) {
   );
 }
 
-/** Displays the selected step's definition, or the whole definition if it has at most 200 steps. */
+/** Displays the selected step's definition, or the whole definition unless it is too large. */
 function Definition({ workflow }: { workflow: Api["Workflow"] }) {
   const { step } = route.use().search;
   const definition = workflow.definition as { steps?: { id: string; compensate?: unknown }[]; finally?: unknown };
@@ -69,7 +71,7 @@ function Definition({ workflow }: { workflow: Api["Workflow"] }) {
       title={t.workflows.definition}
       actions={step && <a href={linkWithParams({ step: undefined })}>{t.workflows.allSteps}</a>}
     >
-      {stepDefinition || workflow.step_count <= 200 ? (
+      {stepDefinition || workflow.step_count <= WHOLE_DEFINITION_STEPS_MAX ? (
         <Code value={stepDefinition ?? definition} />
       ) : (
         <EmptyState text={t.workflows.selectStep} />

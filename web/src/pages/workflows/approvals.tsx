@@ -13,7 +13,7 @@ import { itemFilters, useItemFilter } from "../../ui/itemFilter";
 import { ApprovalButtons } from "./actions";
 import { StepLink } from "./tables";
 
-type Waiting = Partial<Api["WaitingStep"]> & { run: Api["Run"] };
+type Approval = Partial<Api["WaitingStep"]> & { run: Api["Run"] };
 
 const FILTERS = [{ name: "workflow", label: t.workflow }, ...itemFilters([]).filter(({ name }) => name !== "state")];
 
@@ -21,7 +21,7 @@ const FILTERS = [{ name: "workflow", label: t.workflow }, ...itemFilters([]).fil
  * A run reports only its first waiting steps. If none of those is an approval, its row has no
  * `step`.
  */
-function approvalsOf(run: Api["Run"]): Waiting[] {
+function approvalsOf(run: Api["Run"]): Approval[] {
   const approvals = run.waiting_for.filter(({ kind }) => kind === "approval");
   return approvals.length ? approvals.map((approval) => ({ ...approval, run })) : [{ run }];
 }
@@ -35,18 +35,18 @@ export function useApprovalCount(enabled = true): string | undefined {
   return count ? `${count}${data.next ? "+" : ""}` : "";
 }
 
-function Prompt({ run, step }: Waiting) {
+function Prompt({ run, step }: Approval) {
   const { data } = useApi("get /v1/runs/{id}/steps", { id: run.id, step }, { enabled: Boolean(step), pollMs: false });
   return <span className="wrap">{data?.steps[0]?.reason}</span>;
 }
 
-function Decide(waiting: Waiting) {
-  const { run, step, kind, may_decide } = waiting;
+function Decide(approval: Approval) {
+  const { run, step, kind, may_decide } = approval;
   if (!step || kind !== "approval") return null;
   if (!may_decide) return <small>{t.workflows.notApprover}</small>;
   const context = (
     <>
-      <Prompt {...waiting} />
+      <Prompt {...approval} />
       <DetailList
         items={[
           [t.run, titleOf(run)],
@@ -107,11 +107,11 @@ export function PendingApprovals({ run }: { run: Api["Run"] }) {
         rowKey={({ step }) => step}
         columns={[
           [t.workflows.step, ({ step }) => <StepLink step={step} />, 3],
-          [t.workflows.prompt, (waiting) => <Prompt run={run} {...waiting} />, 7],
+          [t.workflows.prompt, (approval) => <Prompt run={run} {...approval} />, 7],
           [t.workflows.since, ({ since }) => <Time brief at={since} />],
         ]}
         actionsWidth={3}
-        actions={(waiting) => <Decide run={run} {...waiting} />}
+        actions={(approval) => <Decide run={run} {...approval} />}
       />
     </Card>
   );

@@ -38,6 +38,7 @@ export function layoutGraph(allNodes: GraphNode[]) {
     ]),
   );
   for (const step of steps.values()) {
+    // The `finally` step follows every step that nothing else follows.
     for (const dependency of (step.node.finally ? leafIds : step.node.after).flatMap((id) => steps.get(id) ?? [])) {
       step.after.push(dependency);
       step.unplacedDependencies += 1;
@@ -46,12 +47,10 @@ export function layoutGraph(allNodes: GraphNode[]) {
   }
 
   const positioned: PositionedStep[] = [];
-  let [x, height] = [MARGIN, 0];
-  for (
-    let column = [...steps.values()].filter((step) => step.unplacedDependencies === 0);
-    column.length > 0;
-    x += CELL.width
-  ) {
+  let x = MARGIN;
+  let height = 0;
+  let column = [...steps.values()].filter((step) => step.unplacedDependencies === 0);
+  while (column.length > 0) {
     for (const step of column)
       step.y = step.after.reduce((y, dependency) => Math.min(y, dependency.y), step.after[0]?.y ?? 0);
     let nextFreeY = MARGIN;
@@ -70,6 +69,7 @@ export function layoutGraph(allNodes: GraphNode[]) {
     column = column
       .flatMap((step) => step.dependents.map((id) => steps.get(id)!))
       .filter((step) => --step.unplacedDependencies === 0);
+    x += CELL.width;
   }
   return { positioned, width: x - MARGIN, height };
 }
@@ -91,10 +91,13 @@ export function edgePaths(positioned: PositionedStep[], view: Viewport): string[
       const start = from.x + BOX.width;
       if (to.x < view.left || start > view.right) continue;
       const [y1, y2] = [clampY(from.y), clampY(to.y)];
-      if (y1 === y2 && (y1 === view.top || y1 === view.bottom)) continue;
+      const isAboveOrBelowView = y1 === y2 && (y1 === view.top || y1 === view.bottom);
+      if (isAboveOrBelowView) continue;
+      // An edge that skips a column runs along the lane between two rows.
       const lane = to.x - from.x > CELL.width ? clampY(from.y + CELL.height / 2) : undefined;
       const [x1, x2] = [clampX(start), clampX(to.x)];
-      const curve = (x: number, a: number, b: number) => `C${x + gap} ${a} ${x + gap} ${b} ${x + 2 * gap} ${b}`;
+      const curve = (x: number, fromY: number, toY: number) =>
+        `C${x + gap} ${fromY} ${x + gap} ${toY} ${x + 2 * gap} ${toY}`;
       edges.add(
         `M${x1} ${y1}` +
           (lane === undefined

@@ -34,13 +34,13 @@ export const stepsQuery = (id: string) => ({
 
 /** Polls all steps of a run, including the child steps of fan-outs. */
 export function useSteps(run: Api["Run"]): Api["Step"][] | undefined {
-  // Fetching all steps is expensive, so polling reads at most 1,000 steps per second. A run with
-  // over 1,000 steps is refetched early only when its state changes, not when its step counts do.
-  const total = sum(Object.values(run.steps));
-  const refetchTrigger = total > 1000 ? run.state : run.steps;
+  // Fetching all steps is expensive, so polls are at least 1 ms per step apart. A run with over
+  // 1,000 steps is refetched early only when its state changes, not when its step counts do.
+  const stepCount = sum(Object.values(run.steps));
+  const refetchTrigger = stepCount > 1000 ? run.state : run.steps;
   const { data, refetch } = useQuery({
     ...stepsQuery(run.id),
-    refetchInterval: Math.max(isFinished(run) ? MINUTE : 3000, total),
+    refetchInterval: Math.max(isFinished(run) ? MINUTE : 3000, stepCount),
   });
   useEffect(() => void refetch(), [refetchTrigger, refetch]);
   return data;
