@@ -421,7 +421,7 @@ func (c *Client) DeleteDeadLetter(ctx context.Context, id string) error {
 	return c.do(ctx, r, nil)
 }
 
-// ReplayDeadLetter replaies a dead letter.
+// ReplayDeadLetter replays a dead letter.
 //
 // Its task or job becomes due immediately, with its attempt count reset. A job's dead letter is
 // kept if another job holds its key (conflict), or if a quota is reached (limit_reached).
@@ -439,7 +439,7 @@ func (c *Client) ReplayDeadLetter(
 	return fetch[ReplayedDeadLetter](ctx, c, r)
 }
 
-// ReplayDeadLetters replaies dead letters that match a filter.
+// ReplayDeadLetters replays dead letters that match a filter.
 //
 // Replays each like POST /v1/dead-letters/{id}/replay, oldest first.
 func (c *Client) ReplayDeadLetters(

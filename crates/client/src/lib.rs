@@ -77,8 +77,8 @@
 //!   else by a sequence number that the client assigns (see [`Options::retry_creation`]). A
 //!   new job or run gets a random idempotency key if it has none. A failover therefore only delays
 //!   these requests, and nothing is stored twice.
-//! - A cancellation, update or pause whose response is lost fails with
-//!   [`ClientError::ConnectionLost`], as with a single node.
+//! - A cancellation, update or pause gets a unique ID, under which the cluster executes it once, so
+//!   it is resent too. Any other request whose response is lost fails as with a single node.
 //!
 //! If a cluster node owes a response and sends nothing for [`Options::hedge_delay`], not even in
 //! response to a probe, new requests avoid it. Its idempotent requests are also sent to another

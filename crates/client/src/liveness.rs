@@ -113,7 +113,7 @@ mod tests {
             };
             let (nodes, ()) = tokio::join!(join_all((0..200).map(|_| create(&client))), elect);
             assert_eq!(nodes, [2; 200]);
-            // A cancellation is never repeated, so it succeeds only if it avoids the frozen node.
+            // A cancellation is never hedged, so it succeeds only if it avoids the frozen node.
             client.cancel_task(&fake::task_id(1).to_string()).await.unwrap();
             cluster.thaw();
         }

@@ -54,6 +54,8 @@ async fn socket_exhaustion_fails_own_attempts_without_opening_breaker() {
     }
     let (address, _requests) = receiver(|_| StatusCode::OK.into_response()).await;
     let healthy_target = callback(&format!("http://{address}/"));
+    // A socket shortage has the class of an open breaker, because nothing was sent. The last
+    // delivery below shows that the breaker stayed closed.
     for _ in 0..limiter::FAILURES_MAX + 1 {
         assert_failed(
             deliver_once(&callbacks, &healthy_target).await,

@@ -16,7 +16,7 @@
 //! - [`health`]: lease requests and probes, and what they show about each link
 //! - [`replica_client`]: openraft's client for one replica, which sends votes and transfers
 //! - [`append`], [`commit_index`], [`heartbeats`]: log entries and heartbeats
-//! - [`snapshot`]: snapshots
+//! - [`snapshot`]: the transfer of snapshots
 //!
 //! openraft does not cancel calls. When it stops replicating to a replica, it ends the requests,
 //! and polls and discards the responses until they end too. It also waits for votes, heartbeats and

@@ -220,7 +220,6 @@ pub(crate) async fn rewind_jobs(node: &Node, group: GroupId) -> Result<(), Probl
 
 /// Removes the finished jobs that exceed their queue's retention time or size limit.
 async fn trim(node: &Arc<Node>, group: GroupId) -> Result<(), Problem> {
-    let node = &*node;
     // Remove nothing while the operator inspects a paused cluster.
     if node.is_shard_paused(group)? || node.config.testing.keeps_jobs {
         return Ok(());
