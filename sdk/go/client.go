@@ -169,7 +169,7 @@ func NewClient(config Config) (*Client, error) {
 			Proxy:               http.ProxyFromEnvironment,
 			Protocols:           protocols,
 			MaxIdleConnsPerHost: 128,
-			IdleConnTimeout:     20 * time.Second,
+			IdleConnTimeout:     5 * time.Second, // A node closes an idle connection after 10 s.
 			TLSHandshakeTimeout: config.AttemptTimeout,
 			DisableCompression:  true, // Otherwise the node compresses every batch of jobs.
 		}
