@@ -119,9 +119,7 @@ fn apply(criterion: &mut Criterion) {
     group.throughput(Throughput::Elements(REQUESTS));
     let store = MemoryDisk::default().open();
     let mut meta = ShardMetaRow::default();
-    for (name, batch, pending) in
-        [("register", creations(), REQUESTS), ("settle", settles(), 0)]
-    {
+    for (name, batch, pending) in [("register", creations(), REQUESTS), ("settle", settles(), 0)] {
         let apply = |(mut meta, batch): (ShardMetaRow, Batch)| {
             let mut rows = Overlay::new(&store);
             black_box(boomerang_shard::apply(GROUP, &mut rows, &mut meta, batch).unwrap());

@@ -104,7 +104,7 @@ async fn invalid_selection_is_rejected() {
     let bad_label = DeadLetterFilter { labels: vec!["x".into()], ..Default::default() };
     let tasks = StartBulkChangeRequest { filter: None, ..start_for_all(Action::Purge, 0) };
     for (request, code, text) in [
-        (start(Action::Purge, Default::default(), 5), Code::InvalidRequest, "every dead letter"),
+        (start(Action::Replay, Default::default(), 5), Code::InvalidRequest, "every dead letter"),
         (start(Action::Replay, bad_label, 0), Code::InvalidRequest, "filter.labels"),
         (start(Action::Replay, other_client, 0), Code::Unauthorized, "its own objects"),
         (start_for_all(Action::Cancel, 0), Code::InvalidRequest, "REPLAY or PURGE"),
