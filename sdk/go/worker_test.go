@@ -42,7 +42,7 @@ func startWorker(
 
 func TestReportsClaimReplacementsWithinConcurrency(t *testing.T) {
 	const jobs, concurrency = 200, 8
-	var polls, singles, running atomic.Int32
+	var polls, separateCompletions, running atomic.Int32
 	client := newClient(
 		t,
 		Config{
@@ -52,7 +52,7 @@ func TestReportsClaimReplacementsWithinConcurrency(t *testing.T) {
 					case "poll":
 						polls.Add(1)
 					case "complete":
-						singles.Add(1)
+						separateCompletions.Add(1)
 					}
 					return send()
 				},
@@ -80,8 +80,11 @@ func TestReportsClaimReplacementsWithinConcurrency(t *testing.T) {
 	job := must(client.GetJob(t.Context(), ids[0]))
 	equal(t, job.LastAttempt.Result.Bytes(), []byte{0xff})
 	equal(t, must(client.GetQueue(t.Context(), job.Queue)).Counts, QueueCounts{Succeeded: jobs})
-	if polls.Load() >= jobs/concurrency/2 || singles.Load() > 0 {
-		t.Fatalf("%d polls and %d separate completions", polls.Load(), singles.Load())
+	// Polls alone would claim at most concurrency jobs each. Reports claim replacements, so the
+	// worker must need fewer than half as many polls.
+	const pollsWithoutReplacements = jobs / concurrency
+	if polls.Load() >= pollsWithoutReplacements/2 || separateCompletions.Load() > 0 {
+		t.Fatalf("%d polls and %d separate completions", polls.Load(), separateCompletions.Load())
 	}
 }
 
@@ -170,15 +173,18 @@ func TestOverloadedWorkerOffersNoResourcesUntilItRecovers(t *testing.T) {
 	}
 	worker := must(NewWorker(newClient(t, Config{}), config))
 	worker.registered = true
-	// The counters do not advance, so the second measurement finds the CPU idle.
+	// Two CPUs that are 95% busy, and 400 kB of memory in use.
 	worker.loadMeter.proc = fstest.MapFS{
 		"stat":    {Data: []byte("cpu  95 0 0 5 0 0 0 0 0 0\ncpu0 0\ncpu1 0\n")},
 		"meminfo": {Data: []byte("MemTotal: 1000 kB\nMemAvailable: 600 kB\n")},
 	}
 	claim := worker.reserve(nil)
-	equal(t, *worker.loadMeter.load, machineLoad{1900, 400 << 10, true})
-	equal(t, []int{claim.Slots, claim.Free.CPUMillis}, []int{1, 0})
+	wantLoad := machineLoad{cpuMillis: 1900, memoryBytes: 400 << 10, isOverloaded: true}
+	equal(t, *worker.loadMeter.load, wantLoad)
+	const wantSlots, wantCPUMillis = 1, 0
+	equal(t, []int{claim.Slots, claim.Free.CPUMillis}, []int{wantSlots, wantCPUMillis})
 	worker.startJobs(claim, nil, time.Now())
+	// Force a second measurement. The counters have not advanced, so it finds the CPU idle.
 	worker.loadMeter.validUntil = time.Time{}
 	equal(t, worker.reserve(nil).Free.CPUMillis, 1000)
 }

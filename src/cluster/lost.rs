@@ -97,27 +97,45 @@ async fn verify_store(
     on_loss: OnLoss,
 ) -> Result<(), PlacementError> {
     let gate = cluster.network().gate();
-    // Without a reachable peer, the closed gate blocks nothing that could succeed.
+    // Peers are polled here only while the gate is closed. If none responds, the gate can stay
+    // closed, because no Raft message would get through anyway.
     let has_response = !gate.is_open() && poll_peers_once(cluster, clock).await;
     cluster.removed_stores().check(cluster.lineage().store_id()).await?;
     if !gate.is_open() {
-        // A copy of a running node's directory must not start over with a new store ID either.
+        // This may be a copy of a running node's directory. It must neither open the gate nor start
+        // over with a new store ID. The callers decide how long to wait for the other process.
         if cluster.is_node_id_in_use() {
             return Ok(());
         }
+        // Fail if too many peers belong to another cluster.
         identity::check_majority(&cluster.foreign_peers(), cluster.nodes().len())?;
     }
-    if has_response && gate.loss().is_none() && !awaits_peers(cluster) {
-        guard_against_forks(cluster).await;
-        cluster.lineage().store_start().await?;
-        // A leader that a running peer cannot reach would not get that peer's requests.
-        for (node_id, peer) in cluster.recent_statuses() {
-            if is_running_member(&peer.status, cluster.id()) {
-                cluster.network().callers().await_call(node_id);
-            }
-        }
-        gate.set_verified();
+    let is_verified = has_response && gate.loss().is_none() && !awaits_peers(cluster);
+    if is_verified {
+        open_gate(cluster).await?;
     }
+    handle_reported_loss(cluster, on_loss).await
+}
+
+/// Lets this node take part in Raft, after the steps that must precede its first message.
+async fn open_gate(cluster: &Cluster) -> Result<(), PlacementError> {
+    guard_against_forks(cluster).await;
+    cluster.lineage().store_start().await?;
+    // Delay leading until each running peer has reached this process. A leader that a peer cannot
+    // reach would not get that peer's requests.
+    for (node_id, peer) in cluster.recent_statuses() {
+        if is_running_member(&peer.status, cluster.id()) {
+            cluster.network().callers().await_call(node_id);
+        }
+    }
+    cluster.network().gate().set_verified();
+    Ok(())
+}
+
+/// If the gate has evidence that this store has lost state, starts over with a new store ID or
+/// fails, depending on `on_loss`.
+async fn handle_reported_loss(cluster: &Cluster, on_loss: OnLoss) -> Result<(), PlacementError> {
+    let gate = cluster.network().gate();
     let Some(evidence) = gate.loss() else { return Ok(()) };
     if on_loss == OnLoss::Rejoin {
         check_not_a_copy(cluster)?;

@@ -1,5 +1,11 @@
-//! Starts placement, which decides the nodes that host each group, in one of three modes: a single
-//! node, a fixed list of peers, or etcd. Also checks that a data directory belongs to the cluster.
+//! Starts placement, which decides the nodes that host each group. There are three modes:
+//!
+//! - *Single node*: this node hosts every group.
+//! - *Static* (`--peers`): placement follows from a list of peers and never changes. The module
+//!   [`fixed`] implements it, and [`PlacementControl::Fixed`] stands for it.
+//! - *etcd* (`--etcd`): a controller assigns and moves the replicas.
+//!
+//! Also checks that a data directory belongs to the cluster ([`check_cluster_id`]).
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -165,7 +171,7 @@ pub async fn start(deps: PlacementDeps) -> Result<PlacementHandle, PlacementErro
     match &deps.placement {
         Placement::SingleNode => start_single_node(&deps, &mut handle.tasks).await?,
         Placement::Static { peers, replicas } => {
-            start_fixed(&deps, peers, *replicas, &mut handle).await?
+            start_static(&deps, peers, *replicas, &mut handle).await?
         }
         Placement::Etcd { endpoints, access, replicas, bootstrap_expect, node_grace } => {
             let link = EtcdConnector::new(
@@ -179,8 +185,8 @@ pub async fn start(deps: PlacementDeps) -> Result<PlacementHandle, PlacementErro
     Ok(handle)
 }
 
-/// Polls on the urgent threads, because the watchdog needs the peers' statuses while other threads
-/// may be blocked.
+/// Polls on the runtime that is reserved for latency-critical work ([`boomerang_base::threads`]).
+/// The watchdog needs the peers' statuses even while a hung disk blocks the other threads.
 fn spawn_peer_polling(deps: &PlacementDeps, tasks: &mut JoinSet<()>) {
     let cluster = &deps.cluster;
     let polling = nodes::poll_peers(cluster.clone(), deps.clock.clone());
@@ -216,7 +222,7 @@ async fn host_all_groups(cluster: &Cluster, shards: u16) -> Result<(), GroupErro
     Ok(())
 }
 
-async fn start_fixed(
+async fn start_static(
     deps: &PlacementDeps,
     peers: &BTreeMap<u64, String>,
     replicas: u16,
@@ -233,7 +239,10 @@ async fn start_fixed(
     let has_replicas = !cluster.groups().all().is_empty();
     let groups = cluster.groups();
     lost::start(cluster, &deps.clock, OnLoss::Stop, tasks).await?;
-    if !cluster.removed_stores().all().is_empty() {
+    // Only `boomerang recover` removes stores. It also reassigns replicas, so the peer list no
+    // longer describes the placement.
+    let was_recovered = !cluster.removed_stores().all().is_empty();
+    if was_recovered {
         return Err(PlacementError::Recovered);
     }
     spawn_peer_polling(deps, tasks);

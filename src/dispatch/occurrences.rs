@@ -17,6 +17,8 @@ const BACKOFF_MS_MIN: u64 = 1_000;
 const BACKOFF_MS_MAX: u64 = 60_000;
 /// The least time between the new due times of an owner that is over its quota.
 const SPACING_MIN: Duration = Duration::from_millis(10);
+/// Due times are whole milliseconds, so a shorter delay would leave the occurrence due.
+const POSTPONE_MIN: Duration = Duration::from_millis(1);
 /// Bounds the time until a task notices a raised quota, however many others wait.
 const POSTPONE_MAX: Duration = Duration::from_secs(600);
 
@@ -45,6 +47,7 @@ pub(crate) struct DueOccurrence {
 #[derive(Default)]
 pub struct OccurrenceLimiter(Mutex<BTreeMap<Owner, Meter>>);
 
+/// The limits and the recent usage of one client or namespace.
 #[derive(Default)]
 struct Meter {
     limits: OccurrenceLimits,
@@ -65,19 +68,24 @@ impl Meter {
     fn postpone_until(&mut self, occurrence: DueOccurrence, now: Duration) -> Option<Duration> {
         let OccurrenceLimits { is_over_quota, has_too_many_tasks, .. } = self.limits;
         let rate = self.rate();
-        // The clock may have been set back.
-        self.bucket.full_at = self.bucket.full_at.min(now + rate.tolerance + rate.interval);
-        let (spacing, delay_ms_min) =
-            if is_over_quota || (has_too_many_tasks && occurrence.becomes_child_task) {
-                let backoff_ms = occurrence.late_ms.clamp(BACKOFF_MS_MIN, BACKOFF_MS_MAX);
-                (rate.interval.max(SPACING_MIN), backoff_ms)
-            } else if !occurrence.is_missed && self.bucket.wait(rate, now).is_some() {
-                (rate.interval, 1)
-            } else {
-                return None;
-            };
-        self.last_due = (self.last_due.max(now) + spacing).min(now + POSTPONE_MAX);
-        Some(self.last_due.max(now + Duration::from_millis(delay_ms_min)))
+        // If the clock was set back, the bucket must not take longer to fill than an empty one.
+        let time_to_fill = rate.tolerance + rate.interval;
+        self.bucket.full_at = self.bucket.full_at.min(now + time_to_fill);
+        if is_over_quota || (has_too_many_tasks && occurrence.becomes_child_task) {
+            let backoff_ms = occurrence.late_ms.clamp(BACKOFF_MS_MIN, BACKOFF_MS_MAX);
+            let due = self.next_spaced_due(rate.interval.max(SPACING_MIN), now);
+            return Some(due.max(now + Duration::from_millis(backoff_ms)));
+        }
+        let exceeds_rate = !occurrence.is_missed && self.bucket.wait(rate, now).is_some();
+        exceeds_rate.then(|| self.next_spaced_due(rate.interval, now).max(now + POSTPONE_MIN))
+    }
+
+    /// Reserves the due time that is `spacing` after the previous one, or after `now` if that is
+    /// later.
+    fn next_spaced_due(&mut self, spacing: Duration, now: Duration) -> Duration {
+        let due = self.last_due.max(now) + spacing;
+        self.last_due = due.min(now + POSTPONE_MAX);
+        self.last_due
     }
 }
 
@@ -99,15 +107,18 @@ impl OccurrenceLimiter {
     ) -> Result<(), InstantMs> {
         let now = Duration::from_millis(now_ms);
         let mut meters = self.0.lock();
-        let owners = occurrence.owner.usage_owners();
+        let [client, namespace] = occurrence.owner.usage_owners();
         // The namespace comes first, so that its clients share one series of due times.
-        for owner in owners.iter().rev() {
+        for owner in [&namespace, &client] {
             let meter = meters.get_mut(owner);
             if let Some(until) = meter.and_then(|meter| meter.postpone_until(occurrence, now)) {
                 return Err(until.as_millis() as InstantMs);
             }
         }
-        for owner in owners.iter().filter(|_| !occurrence.is_missed) {
+        if occurrence.is_missed {
+            return Ok(());
+        }
+        for owner in [&client, &namespace] {
             if let Some(meter) = meters.get_mut(owner) {
                 meter.bucket.take(meter.rate(), now);
             }

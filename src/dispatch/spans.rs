@@ -3,10 +3,16 @@
 //! An attempt has two spans: its *wait*, from the due time until dispatch, and the attempt itself.
 //! A [`Position`] is a span's place in a trace. Span IDs are derived from a [`SpanKey`], so every
 //! leader computes the same ones. Each occurrence of a recurring task starts its own trace.
+//!
+//! A span's parent is normally the context that was stored when its task or run was created. A span
+//! that starts long after its parent begins a new trace instead, and only links to the parent
+//! ([`Sampler::after_delay`]).
 
 use boomerang_base::trace::{Position, Sampler, Span, SpanKey, SpanKind, TraceContext, Tracer};
 use boomerang_callback::OriginName;
-use boomerang_core::{BrokerUrl, Fence, Headers, InstantMs, ItemId, NamespaceId, Outcome};
+use boomerang_core::{
+    BrokerUrl, Callback, Fence, Headers, InstantMs, ItemId, NamespaceId, Outcome,
+};
 use boomerang_schema::rows::{CursorRow, TaskKind};
 use boomerang_shard::workflows::RunUpdate;
 use boomerang_workflow::StepState;
@@ -33,9 +39,10 @@ impl AttemptSpans {
         let stored = TraceContext::from_headers(ready.task.headers.as_deref());
         let (wait_position, key) = wait_position(sampler, ready, stored)?;
         let position = sampler.child_of(wait_position.parent_of_next(key.wait()));
-        // Leave the original trace even if the new one is not sampled. Otherwise the receiver would
-        // add every occurrence to the original.
-        if position.sampled || stored.is_some_and(|stored| stored.trace_id != position.trace_id) {
+        // The receiver gets a new trace's context even if it is not sampled. Otherwise it would add
+        // every occurrence to the trace that created the task.
+        let is_new_trace = stored.is_some_and(|stored| stored.trace_id != position.trace_id);
+        if position.sampled || is_new_trace {
             Headers::set_traceparent(&mut ready.task.headers, position.context(key));
         }
         // An attempt that is repeated after a deferral already has its spans.
@@ -61,20 +68,8 @@ impl AttemptSpans {
         let due_us = cursor.due_ms.max(id.created_at()).saturating_mul(1000).min(now_us);
         let wait =
             Span::new(wait_position, key.wait(), "wait task".into(), SpanKind::Internal, due_us);
-        let callback = &policy.callback;
-        let name = format!("deliver {}", callback.protocol.name());
-        let attempt = if callback.is_long_running() {
-            Span::new(position, key, name, SpanKind::Producer, now_us)
-                .with_text("messaging.destination.name", &callback.endpoint)
-        } else if let Ok(url) = callback.endpoint.as_str().parse::<BrokerUrl>() {
-            // Without the callback's path, which may identify a customer.
-            Span::new(position, key, name, SpanKind::Producer, now_us)
-                .with_text("messaging.destination.name", url.topic)
-        } else {
-            let span = Span::new(position, key, name, SpanKind::Client, now_us);
-            with_server(span, OriginName::new(callback).address())
-        };
-        let attempt = attempt.with_text("boomerang.fencing_token", fence);
+        let attempt = attempt_span(&policy.callback, position, key, now_us)
+            .with_text("boomerang.fencing_token", fence);
         let namespace = task.owner.namespace;
         Some(Box::new(Self { namespace, wait: describe(wait), attempt: describe(attempt) }))
     }
@@ -86,6 +81,22 @@ impl AttemptSpans {
         }
         tracer.record(namespace, wait, attempt.start_us);
         tracer.record(namespace, attempt, now_us);
+    }
+}
+
+/// Starts the span of an attempt, with the kind and the attributes that suit its callback.
+fn attempt_span(callback: &Callback, position: Position, key: SpanKey, now_us: u64) -> Span {
+    let name = format!("deliver {}", callback.protocol.name());
+    if callback.is_long_running() {
+        Span::new(position, key, name, SpanKind::Producer, now_us)
+            .with_text("messaging.destination.name", &callback.endpoint)
+    } else if let Ok(url) = callback.endpoint.as_str().parse::<BrokerUrl>() {
+        // Without the callback's path, which may identify a customer.
+        Span::new(position, key, name, SpanKind::Producer, now_us)
+            .with_text("messaging.destination.name", url.topic)
+    } else {
+        let span = Span::new(position, key, name, SpanKind::Client, now_us);
+        with_server(span, OriginName::new(callback).address())
     }
 }
 
@@ -108,10 +119,10 @@ fn wait_position(
 ) -> Option<(Position, SpanKey)> {
     let ReadyTask { id, task, cursor, .. } = ready;
     let CursorRow { occurrence, attempt, due_ms, .. } = *cursor;
-    let is_repeat = task.recurrence.is_some()
+    let is_recurring = task.recurrence.is_some()
         || matches!(task.kind, TaskKind::ChildTask { .. } | TaskKind::Timetable(_));
     // A one-shot task without a context was not sampled at creation.
-    if (stored.is_none() && !is_repeat) || task.kind.is_cancellation() {
+    if (stored.is_none() && !is_recurring) || task.kind.is_cancellation() {
         return None;
     }
     let first_due_ms = match task.kind {
@@ -120,10 +131,10 @@ fn wait_position(
     };
     let occurrence_key = SpanKey::new(*id).with(occurrence).with(first_due_ms);
     // Attempt numbers start at 1.
-    let first_wait = occurrence_key.with(1).wait();
+    let first_wait_key = occurrence_key.with(1).wait();
     let key = occurrence_key.with(attempt.into());
-    let first = if is_repeat {
-        sampler.root(first_wait, stored)
+    let first_wait = if is_recurring {
+        sampler.root(first_wait_key, stored)
     } else if let Some(step) = task.kind.step_task() {
         // The task stores the parent of its run. Its own parent is the span of its step.
         let step_key = SpanKey::new(*id);
@@ -131,13 +142,15 @@ fn wait_position(
         sampler.child_of(step.context(step_key))
     } else {
         let created_ms = boomerang_shard::delivered_as(*id, task, occurrence).0.created_at();
-        sampler.after_delay(stored?, first_due_ms.saturating_sub(created_ms), first_wait)
+        sampler.after_delay(stored?, first_due_ms.saturating_sub(created_ms), first_wait_key)
     };
     if attempt == 1 {
-        return Some((first, key));
+        return Some((first_wait, key));
     }
+    // A retry is placed next to the first attempt, unless it is much later.
+    let parent = first_wait.parent_of_next(first_wait_key);
     let delay_ms = due_ms.saturating_sub(first_due_ms.max(id.created_at()));
-    Some((sampler.after_delay(first.parent_of_next(first_wait), delay_ms, key.wait()), key))
+    Some((sampler.after_delay(parent, delay_ms, key.wait()), key))
 }
 
 /// `parent` is the context of the run or of the run's parent. Both give the step the same context.
@@ -171,6 +184,8 @@ pub(crate) fn record_run(tracer: &Tracer, update: &RunUpdate) {
     let run_key = SpanKey::new(update.id).with(trace.retries.into());
     let run = sampler.after_delay(parent, started_ms - created_ms, run_key);
     for step in &trace.ended_steps {
+        // A step with a task uses the task's ID as its key, as in `wait_position`. Any other step
+        // uses its place in the run, where `child` is 0 for the step itself.
         let child = step.step_ref.child.map_or(0, |index| u64::from(index) + 1);
         let key =
             step.task.map_or(run_key.with(step.step_ref.step.into()).with(child), SpanKey::new);

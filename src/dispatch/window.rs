@@ -1,5 +1,10 @@
-//! Watches the leadership of each shard and, while this node leads it, loads the timer window
-//! (the tasks that are due soon) from the due-time index into the timing wheel.
+//! Watches the leadership of each shard. While this node leads a shard, [`lead`] runs all of the
+//! leader's loops, including the dispatcher and retention. Two of those loops are defined here:
+//!
+//! - [`read_ahead`] loads the *timer window* (the tasks that are due soon) from the due-time index
+//!   into the timing wheel.
+//! - [`refill`] serves the namespaces that *overflowed*: they had too many timers, so their further
+//!   tasks were not loaded. It loads those tasks once there is room.
 //!
 //! Dispatch may start only after every entry of earlier terms has been applied, which is what
 //! openraft's linearizable read waits for. Loading starts at the beginning of the index, so a new
@@ -115,7 +120,7 @@ async fn watch_replica(group: &Group, deps: &Arc<DispatchDeps>) {
     }
 }
 
-/// Runs the leader's tasks for `term`. Returns when openraft reports that leadership has ended, or
+/// Runs the leader's loops for `term`. Returns when openraft reports that leadership has ended, or
 /// if dispatch cannot start yet.
 async fn lead(group: &Group, term: u64, deps: &Arc<DispatchDeps>) {
     // Dispatch cannot start without a leader lease.
@@ -210,7 +215,7 @@ async fn read_ahead(
     }
 }
 
-/// Loads the skipped tasks of namespaces that had too many timers. Returns only on an error.
+/// Loads the tasks that got no timer because their namespace overflowed. Returns only on an error.
 async fn refill(
     group: GroupId,
     term: u64,
@@ -313,7 +318,9 @@ impl WindowLoader {
         Self { group, term, from, until, rows_max, namespace: Some(namespace) }
     }
 
-    /// Reads the next chunk from the current state. Skips parked tasks.
+    /// Reads the next chunk from the current state. Omits the tasks that need no timer
+    /// (`lacks_timer`), because they wait for something else: for a job or workflow run to end, or
+    /// for their destination's limits to let them start (*parked* tasks, see [`crate::limits`]).
     pub fn read(&self, store: &Store) -> Result<Vec<(InstantMs, Timer)>, StoreError> {
         // Skip the tombstones before the recorded start of the index. A task may still be scheduled
         // for a time before that start. If it is due within the window, `apply` inserts it into the
@@ -336,6 +343,7 @@ impl WindowLoader {
         Ok(timers)
     }
 
+    /// Inserts the `rows` from [`Self::read`] into the wheel, and advances to the next chunk.
     pub fn load(
         &mut self,
         leader_state: &LeaderState,

@@ -8,6 +8,10 @@
 //! No tenant's share is the whole budget, so an attacker cannot lock callers out by holding
 //! connections open, with or without credentials.
 //!
+//! A connection's Tokio task owns a [`ConnectionPermit`], which tells it when it is evicted. Its
+//! requests share a [`ConnectionAccount`], and hold their memory as [`ConnectionCharge`]s. A
+//! connection's *holder* is the tenant and client whose share of the budget it uses.
+//!
 //! An evicted connection keeps its socket until its Tokio task runs and closes the socket. The
 //! listener stops accepting while too many evicted connections are still open, because a connection
 //! flood would otherwise exhaust the process's file descriptors.
@@ -19,7 +23,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use boomerang_base::budget::{Budgets, Holder, Permit, Tenant, source_network};
+use boomerang_base::budget::{Budgets, Holder, Permit as BudgetPermit, Tenant, source_network};
 use boomerang_base::os;
 use boomerang_core::locks::Mutex;
 use rustix::net::sockopt;
@@ -33,11 +37,12 @@ use crate::proxy::TrustedProxies;
 const CONNECTION_BYTES: usize = 24 * 1024;
 /// Further memory is counted in whole units, so that most requests do not take the limiter's lock.
 pub(crate) const UNIT_BYTES: usize = 16 * 1024;
-/// The per-address limit divided by this number is never protected, so that other tenants and
-/// administrators can still connect from an address that one tenant has filled.
+/// The last 1/16 of an address's connections cannot become protected, except for administrators. A
+/// tenant that fills the address therefore leaves connections that a new caller can evict.
 const ADDRESS_RESERVE_DIVISOR: usize = 16;
-/// Addresses are compared by their evictable memory in whole multiples of this. One connection that
-/// is logging in takes less, so it does not rank before older ones.
+/// To choose the address that loses a connection, evictable memory is rounded down to a multiple of
+/// this, and the oldest connection breaks a tie. A single login needs less than one unit, so its
+/// memory does not get it evicted ahead of older connections.
 const EVICTION_UNIT_BYTES: usize = 128 * 1024;
 /// Maximum evicted connections that have not closed yet. They use spare file
 /// descriptors; `node::file_limits` reserves at least 32 of those.
@@ -94,8 +99,8 @@ struct OpenConnection {
     eviction: CancellationToken,
     /// Set while the connection is authenticated.
     holder: Option<Holder>,
-    /// Set while the connection is protected.
-    protection: Option<Permit>,
+    /// The connection's part of the `connections` budget. Set while the connection is protected.
+    protection: Option<BudgetPermit>,
 }
 
 /// Counts one open connection against the limits. Must be dropped after the socket is closed.
@@ -168,7 +173,7 @@ impl ConnectionLimiter {
         let mut state = self.state.lock();
         let id = state.next_id;
         state.next_id += 1;
-        self.insert(&mut state, id, connection);
+        self.insert_and_evict(&mut state, id, connection);
         drop(state);
         let account = ConnectionAccount {
             limiter: self.clone(),
@@ -181,16 +186,23 @@ impl ConnectionLimiter {
         (!permit.eviction.is_cancelled()).then_some(permit)
     }
 
+    /// Changes a connection, unless it is closed or evicted, and enforces the limits again.
     fn update(&self, id: u64, change: impl FnOnce(&mut OpenConnection)) {
         let mut state = self.state.lock();
         let Some(mut connection) = state.remove(id) else { return };
         change(&mut connection);
-        connection.protection = self.protection(&state, &mut connection);
-        self.insert(&mut state, id, connection);
+        connection.protection = self.try_protect(&state, &mut connection);
+        self.insert_and_evict(&mut state, id, connection);
     }
 
-    /// Resizes or acquires the permit of a connection that is not in `state`.
-    fn protection(&self, state: &LimiterState, connection: &mut OpenConnection) -> Option<Permit> {
+    /// Takes the connection's memory from its holder's share of the budget, reusing its current
+    /// `protection` if possible. Returns `None` if the connection must be evictable. The connection
+    /// must not be in `state`.
+    fn try_protect(
+        &self,
+        state: &LimiterState,
+        connection: &mut OpenConnection,
+    ) -> Option<BudgetPermit> {
         let holder = connection.holder?;
         let budget = &self.budgets.connections;
         // Charge at least the budget's share of one connection. A tenant's share of the memory then
@@ -202,15 +214,21 @@ impl ConnectionLimiter {
             permit.resize(amount);
             return Some(permit);
         }
-        let usage = state.by_address.get(&source_network(connection.ip));
-        let protected = usage.map_or(0, |usage| usage.count - usage.evictable.len());
-        let limit = self.address_limit(connection.ip);
-        if protected >= limit - limit / ADDRESS_RESERVE_DIVISOR
-            && holder.tenant != Tenant::Administrators
+        if self.is_protection_full(state, connection.ip) && holder.tenant != Tenant::Administrators
         {
             return None;
         }
+        // The budget may grant less than was requested, which does not protect the connection.
         budget.try_acquire(holder, amount).ok().filter(|permit| permit.amount() == amount)
+    }
+
+    /// Whether the address has all the protected connections that it may have. See
+    /// [`ADDRESS_RESERVE_DIVISOR`].
+    fn is_protection_full(&self, state: &LimiterState, ip: IpAddr) -> bool {
+        let usage = state.by_address.get(&source_network(ip));
+        let protected = usage.map_or(0, |usage| usage.count - usage.evictable.len());
+        let limit = self.address_limit(ip);
+        protected >= limit - limit / ADDRESS_RESERVE_DIVISOR
     }
 
     fn address_limit(&self, ip: IpAddr) -> usize {
@@ -219,7 +237,7 @@ impl ConnectionLimiter {
 
     /// Adds a connection, and evicts connections until all limits hold. These can include the added
     /// one. An evicted connection stops counting immediately.
-    fn insert(&self, state: &mut LimiterState, id: u64, connection: OpenConnection) {
+    fn insert_and_evict(&self, state: &mut LimiterState, id: u64, connection: OpenConnection) {
         let ip = connection.ip;
         state.insert(id, connection);
         while let Some(evicted) = self.next_to_evict(state, ip).and_then(|id| state.remove(id)) {

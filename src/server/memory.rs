@@ -9,6 +9,9 @@
 //! - Small responses, and the part of a request or response that exceeds its estimate.
 //!
 //! [`crate::connection_limiter`] bounds that memory by evicting connections.
+//!
+//! An *operation* is one call of the service. A request may execute several. To *reserve* memory is
+//! to obtain it in advance, which can wait or fail. To *charge* it never fails.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -82,8 +85,19 @@ struct State {
     /// Reserved for the response, or for the next part of a stream.
     response: Option<Permit>,
     batch_results: ConnectionCharge,
-    /// An operation of this request may have changed something, so `overloaded` would be wrong.
+    /// An operation of this request may have changed something. Later ones must not be rejected as
+    /// `overloaded`, which tells the caller that nothing was executed.
     has_effect: bool,
+}
+
+enum Admission {
+    /// The operation must not wait or be rejected, so it does not need the budgets.
+    Exempt,
+    NeedsBudgets {
+        holder: Holder,
+        /// The request's memory, if so far only the connection is charged for it.
+        unreserved_bytes: Option<usize>,
+    },
 }
 
 impl RequestMemory {
@@ -154,28 +168,15 @@ impl RequestMemory {
         Ok(())
     }
 
-    /// Call this before executing an operation. If [`is_poll`] is true of it, call
+    /// Reserves an operation's request and response in the budgets, unless the operation is exempt.
+    /// Call this before executing it. If [`is_poll`] is true of it, call
     /// [`Self::reserve_poll_response`] afterwards.
     pub async fn admit(&self, request: &Payload, wait: Duration) -> Result<(), Exhausted> {
-        let (holder, unreserved) = {
-            let mut state = self.state.lock();
-            let had_effect = state.has_effect;
-            state.has_effect |= effect(request) != Effect::ReadOnly;
-            let unreserved = state.request.permit.is_none().then(|| state.request.excess.bytes());
-            if let Some(bytes) = unreserved.filter(|_| wait_ms(request) > 0) {
-                state.request.resize(bytes.max(LONG_POLL_BYTES));
-            }
-            if had_effect
-                || is_poll(request)
-                || state.holder.tenant == Tenant::Anonymous
-                || finishes_work(request) && self.connection.bytes() < CONNECTION_BYTES_MAX
-            {
-                return Ok(());
-            }
-            state.response = None;
-            (state.holder, unreserved)
+        let Admission::NeedsBudgets { holder, unreserved_bytes } = self.begin_operation(request)
+        else {
+            return Ok(());
         };
-        if let Some(bytes) = unreserved {
+        if let Some(bytes) = unreserved_bytes {
             self.reserve_request(bytes, wait).await?;
         }
         let estimate = api::response_bytes_max(request, FRAME_BYTES_MAX);
@@ -186,6 +187,29 @@ impl RequestMemory {
             self.state.lock().response = Some(permit);
         }
         Ok(())
+    }
+
+    /// Records that an operation starts, and decides whether it must wait for the budgets.
+    fn begin_operation(&self, request: &Payload) -> Admission {
+        let mut state = self.state.lock();
+        let follows_write = state.has_effect;
+        state.has_effect |= effect(request) != Effect::ReadOnly;
+        let unreserved_bytes = state.request.permit.is_none().then(|| state.request.excess.bytes());
+        if let Some(bytes) = unreserved_bytes
+            && wait_ms(request) > 0
+        {
+            state.request.resize(bytes.max(LONG_POLL_BYTES));
+        }
+        let is_exempt = follows_write
+            || is_poll(request)
+            || state.holder.tenant == Tenant::Anonymous
+            || (finishes_work(request) && self.connection.bytes() < CONNECTION_BYTES_MAX);
+        if is_exempt {
+            return Admission::Exempt;
+        }
+        // Release what an earlier operation reserved for its response.
+        state.response = None;
+        Admission::NeedsBudgets { holder: state.holder, unreserved_bytes }
     }
 
     /// Executes one of the request's operations.

@@ -159,7 +159,7 @@ impl Requests for PeerRequestServer {
         request: Request<peer::ReportRequest>,
     ) -> Result<Response<peer::ReportResponse>, Status> {
         self.serve(Some(peer::ReportResponse { stored: false }), |handler| async move {
-            handler.report(request.into_inner()).await
+            handler.store_audit_batch(request.into_inner()).await
         })
         .await
     }

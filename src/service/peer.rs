@@ -1,4 +1,8 @@
-//! Handles requests that other nodes make on behalf of their clients.
+//! Handles the requests that other nodes send to this node's service:
+//!
+//! - For their clients: forwarded requests, parts of lists, credential lookups and job logs.
+//! - For themselves: shares of quotas and of destinations' limits, quota usage, the steps of a
+//!   backup, and audit batches.
 //!
 //! This node serves a request or reports that it is not the leader; it never forwards the request
 //! again. Peers are trusted: the node that the client is connected to has authorized the caller.
@@ -155,7 +159,7 @@ impl PeerHandler {
         let work = match request {
             Request::Envelope(bytes) => {
                 return self
-                    .forward_envelope(session.clone(), decode_payload(bytes)?)
+                    .execute_envelope(session.clone(), decode_payload(bytes)?)
                     .boxed()
                     .await;
             }
@@ -184,7 +188,8 @@ impl PeerHandler {
         }))
     }
 
-    async fn forward_envelope(
+    /// Executes a request of the public API.
+    async fn execute_envelope(
         &self,
         session: Arc<Session>,
         payload: Payload,
@@ -200,7 +205,9 @@ impl PeerHandler {
         let holder = session.caller.holder();
         let read_operation = operation(&payload).filter(|_| !effect(&payload).is_write());
         let mut response = api::execute_forwarded(&self.service.node, session, payload).await;
-        // A small read can have a large response. Drop one that does not fit: reads can be retried.
+        // A small read can have a large response. Reject one that does not fit into the budget:
+        // reads can be retried. The permit only tests for room, and is dropped at once, because
+        // `forward` charges the response.
         if let Some(read) = read_operation
             && let bytes = response.encoded_len()
             && bytes > CALL_BYTES
@@ -347,8 +354,8 @@ impl PeerHandler {
         }))
     }
 
-    /// Stores another node's audit batch.
-    pub async fn report(
+    /// Serves the `Report` call, with which another node submits its audit records.
+    pub async fn store_audit_batch(
         &self,
         request: peer::ReportRequest,
     ) -> Result<peer::ReportResponse, Status> {

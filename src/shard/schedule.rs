@@ -7,8 +7,9 @@
 //!
 //! On replacement, an occurrence that may be in flight or is being retried finishes under the old
 //! ID, and the old task then ends. The schedule keeps control of it: a cancellation or a
-//! superseding occurrence reaches it too. If the old task was paused, its pending retry is abandoned
-//! and the new task starts paused. A name becomes available again when its current task ends.
+//! superseding occurrence reaches it too. If the old task was paused, its pending retry is
+//! abandoned and the new task starts paused. A name becomes available again when its current task
+//! ends.
 //!
 //! Rows changed: task, payload, due-time index, cursor, policy, schedule, history.
 
@@ -88,6 +89,9 @@ impl Shard<'_, '_> {
     /// Starts a new timetable after the last due time that the previous schedule has handled. If
     /// the old and new timetables produce the same due times, the new one continues exactly where
     /// the old one stopped.
+    ///
+    /// `timing` is the position at which the new timetable would start without a predecessor. Its
+    /// `done_ms` is the time after which it looks for due times, and `wall` means local time.
     pub(crate) fn continue_timetable(
         &self,
         previous: &ExistingTask,
@@ -95,24 +99,34 @@ impl Shard<'_, '_> {
         timing: &mut TimetableCursor,
     ) {
         let ExistingTask { task, cursor, .. } = previous;
+        let old_timing = timing_of(task, cursor);
+        let is_in_progress = self.is_in_progress(previous);
         // The previous schedule has handled the due times up to `handled_ms`, and has no other due
-        // time up to `stop_ms`.
-        let (handled_ms, stop_ms) = match timing_of(task, cursor) {
-            _ if self.is_in_progress(previous) => {
-                (delivered_due(task, cursor), delivered_due(task, cursor))
-            }
-            Some(old) => (old.done_ms, old.before_ms()),
-            None => return,
+        // time up to `idle_until_ms`. An occurrence in progress counts as handled.
+        let (handled_ms, idle_until_ms) = if is_in_progress {
+            let due_ms = delivered_due(task, cursor);
+            (due_ms, due_ms)
+        } else {
+            let Some(old) = old_timing else { return };
+            (old.done_ms, old.before_ms())
         };
-        let keeps_phase = task.timetable().is_some_and(|old| old.has_same_due_times(timetable));
-        let done_ms =
-            handled_ms.max(if keeps_phase { stop_ms.min(timing.done_ms) } else { timing.done_ms });
-        if let Some(old) = timing_of(task, cursor).filter(|_| keeps_phase) {
-            timing.wall_done =
-                old.wall_done.max(old.wall().filter(|_| self.is_in_progress(previous)));
+        let has_same_due_times =
+            task.timetable().is_some_and(|old| old.has_same_due_times(timetable));
+        let mut starts_after_ms = timing.done_ms;
+        if has_same_due_times {
+            // Do not skip an occurrence that the previous schedule has yet to start.
+            starts_after_ms = starts_after_ms.min(idle_until_ms);
+            // Do not fire a local time again.
+            if let Some(old) = old_timing {
+                let wall_in_progress = if is_in_progress { old.wall() } else { None };
+                timing.wall_done = old.wall_done.max(wall_in_progress);
+            }
         }
-        let may_repeat = timing.wall_done.is_some() && timing.wall() <= timing.wall_done;
-        if may_repeat || !(timing.done_ms..=timing.before_ms()).contains(&done_ms) {
+        let done_ms = handled_ms.max(starts_after_ms);
+        // Have the leader plan the first occurrence again, unless the existing plan still holds.
+        let plan_is_next = (timing.done_ms..=timing.before_ms()).contains(&done_ms);
+        let plan_may_repeat = timing.wall_done.is_some() && timing.wall() <= timing.wall_done;
+        if !plan_is_next || plan_may_repeat {
             timing.next = NextDue::After(done_ms);
         }
         timing.done_ms = done_ms;

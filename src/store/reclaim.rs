@@ -54,6 +54,8 @@ const BLOB_FILES_MIN: u64 = 256;
 /// A large state is measured by reading this many key ranges of up to [`SAMPLE_BYTES`] each.
 const SAMPLES: u64 = 32;
 const SAMPLE_BYTES: u64 = 2 * MIB;
+/// The largest correction of a measurement; see [`LastCheck::live_percent`].
+const LIVE_PERCENT_MAX: u64 = 400;
 /// Length of the keys that bound a sample. Longer row keys differ within this many bytes.
 const BOUND_BYTES: usize = 64;
 /// Sorts after every row key.
@@ -119,6 +121,7 @@ struct Shared {
     db: Arc<Db>,
     /// See [`FileDeleter::allocated_bytes`](crate::file_deletion::FileDeleter::allocated_bytes).
     allocated_bytes: Arc<AtomicU64>,
+    /// How many more bytes the disk can take before the node rejects new work.
     headroom: AtomicU64,
     needs_space: AtomicBool,
     is_stopping: AtomicBool,
@@ -225,6 +228,11 @@ fn frees_enough(bytes: u64, live_bytes: u64, headroom: u64) -> bool {
     dead_bytes >= DEAD_BYTES_MIN && (dead_bytes >= live_bytes || is_urgent)
 }
 
+/// Whether `part` is more than 95% of `total`.
+fn is_nearly_all(part: u64, total: u64) -> bool {
+    part > total - total / 20
+}
+
 /// Whether scans skip as many entries as they return, however small those entries are.
 fn is_mostly_tombstones(files: &[LiveFile]) -> bool {
     // RocksDB loads the statistics of only 20 more files after each flush or compaction. A file
@@ -297,8 +305,35 @@ impl Shared {
         last.checked_at = Instant::now();
     }
 
-    /// Measures the state, and compacts it if that is worthwhile.
+    /// Measures the state, and runs each of the two compactions if it is worthwhile.
     fn check(&self, last: &mut LastCheck) -> Result<(), ReclaimError> {
+        let bytes = self.measure_if_changed(last)?;
+        let live_bytes = last.live_bytes * last.live_percent / 100;
+        let headroom = self.headroom.load(Relaxed);
+        let has_enough_dead = frees_enough(bytes, live_bytes, headroom);
+
+        // The first compaction is useless if the dead bytes are already counted as garbage.
+        let is_all_garbage = is_nearly_all(live_bytes + self.garbage_bytes(), bytes);
+        if (has_enough_dead && !is_all_garbage) || is_mostly_tombstones(&self.db.live_files()?) {
+            self.drop_dead_rows(last, bytes)?;
+        }
+
+        let bytes_left = self.file_bytes();
+        // Count the garbage twice. Otherwise, a sample that is slightly too low would cause the
+        // first compaction again and again, but never the second.
+        let bytes_without_garbage = bytes_left.saturating_sub(2 * self.garbage_bytes());
+        let has_much_garbage = frees_enough(bytes_left, bytes_without_garbage, headroom);
+        let has_small_files =
+            self.property("rocksdb.num-blob-files") > BLOB_FILES_MIN.max(bytes_left / MIB);
+        if (has_enough_dead && has_much_garbage) || (has_small_files && headroom > 0) {
+            self.compact(Blobs::Rewrite, self.free_bytes())?;
+        }
+        Ok(())
+    }
+
+    /// Updates `last.live_bytes`, unless the state is small or its size has not changed. Returns
+    /// the size of the files.
+    fn measure_if_changed(&self, last: &mut LastCheck) -> Result<u64, ReclaimError> {
         let memtable_bytes = self.memtable_bytes();
         let bytes = self.file_bytes();
         if bytes >= DEAD_BYTES_MIN && last.measured_sizes != (bytes, memtable_bytes) {
@@ -306,32 +341,21 @@ impl Shared {
             last.measured_sizes = (bytes, memtable_bytes);
             tracing::debug!(bytes, live_bytes = last.live_bytes, "store measured");
         }
-        let live_bytes = last.live_bytes * last.live_percent / 100;
-        let headroom = self.headroom.load(Relaxed);
-        let is_worthwhile = frees_enough(bytes, live_bytes, headroom);
-        let nearly_all_bytes = bytes - bytes / 20;
-        // The first compaction is useless if the dead bytes are already counted as garbage.
-        let is_all_garbage = live_bytes + self.garbage_bytes() > nearly_all_bytes;
-        if (is_worthwhile && !is_all_garbage) || is_mostly_tombstones(&self.db.live_files()?) {
-            let had_snapshots = self.has_snapshots();
-            let output_bytes = self.compact(Blobs::Keep, self.free_bytes())?;
-            let kept_bytes = output_bytes.saturating_sub(self.garbage_bytes());
-            let was_futile = kept_bytes > nearly_all_bytes && !had_snapshots;
-            last.live_percent = match was_futile {
-                true => (100 * kept_bytes / last.live_bytes.max(1)).clamp(100, 400),
-                false => 100,
-            };
-        }
-        let bytes = self.file_bytes();
-        // Count the garbage twice. Otherwise, a sample that is slightly too low would cause the
-        // first compaction again and again, but never the second.
-        let has_much_garbage =
-            frees_enough(bytes, bytes.saturating_sub(2 * self.garbage_bytes()), headroom);
-        let has_small_files =
-            self.property("rocksdb.num-blob-files") > BLOB_FILES_MIN.max(bytes / MIB);
-        if (is_worthwhile && has_much_garbage) || (has_small_files && headroom > 0) {
-            self.compact(Blobs::Rewrite, self.free_bytes())?;
-        }
+        Ok(bytes)
+    }
+
+    /// Runs the first compaction. If it frees almost nothing, the measurement was too low, and
+    /// later ones are scaled up so that they do not cause the same compaction again.
+    fn drop_dead_rows(&self, last: &mut LastCheck, bytes_before: u64) -> Result<(), ReclaimError> {
+        // A snapshot keeps dead rows, so the result then says nothing about the measurement.
+        let had_snapshots = self.has_snapshots();
+        let output_bytes = self.compact(Blobs::Keep, self.free_bytes())?;
+        let kept_bytes = output_bytes.saturating_sub(self.garbage_bytes());
+        let was_futile = is_nearly_all(kept_bytes, bytes_before) && !had_snapshots;
+        last.live_percent = match was_futile {
+            true => (100 * kept_bytes / last.live_bytes.max(1)).clamp(100, LIVE_PERCENT_MAX),
+            false => 100,
+        };
         Ok(())
     }
 

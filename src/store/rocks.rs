@@ -5,8 +5,12 @@
 //!
 //! The *state* is the rows of all Raft groups, in one column family. [`Engine::tune`] adapts the
 //! engine to the workload: it sizes the block cache, defers compactions during a *bulk load* (many
-//! inserts and almost no deletions), and pauses them while the disk is too full. A read that finds
-//! bit rot records it in the database directory.
+//! inserts and almost no deletions), and pauses them while the disk is too full.
+//!
+//! *Bit rot* means that a file's bytes differ from those written. An operation that finds it fails,
+//! and records it in the database directory. If the node can run without that operation, such as a
+//! backup, the corruption is only *latent*: it is reported, and a restart keeps the store. Other
+//! operations also write [`CORRUPTION_FILE`], which asks the next startup to rebuild the store.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -148,6 +152,11 @@ const BULK_COMPACTION: CompactionSettings = CompactionSettings {
     size_amplification_max: 1_000_000,
 };
 
+/// A bulk load defers compaction only while the free space exceeds this many times the state's
+/// size. The deferred compaction may need space for one copy of the state. The rest is a margin,
+/// because the state keeps growing.
+const DEFERRAL_SPACE_FACTOR: u64 = 3;
+
 // A compaction must start before the file count reaches the limit. Otherwise the node could report
 // a compaction backlog that RocksDB never works off, and reject new tasks forever.
 const _: () = assert!(BULK_COMPACTION.runs_max + BULK_COMPACTION.width_min < STATE_FILES_MAX);
@@ -182,8 +191,8 @@ struct TuningState {
 }
 
 /// Whether the disk can take `bytes` of compaction output. Automatic compactions are paused while
-/// it cannot, because any of them may rewrite the whole state. One that runs out of space can make a
-/// log write fail. RocksDB then also refuses every compaction, even a manual one, unless the
+/// it cannot, because any of them may rewrite the whole state. One that runs out of space can make
+/// a log write fail. RocksDB then also refuses every compaction, even a manual one, unless the
 /// free space is twice the size of its input.
 fn has_space_to_compact(dir: &Path, bytes: u64) -> bool {
     let free_bytes = space::free_bytes(dir).unwrap_or(u64::MAX);
@@ -318,8 +327,8 @@ impl RocksEngine {
         })
     }
 
-    /// Like [`Self::background_error`], but also records bit rot for the next startup.
-    fn foreground_error(
+    /// Like [`Self::report_bit_rot`], but also asks the next startup to rebuild the store.
+    fn rebuild_on_bit_rot(
         &self,
         verb: &'static str,
         object: &'static str,
@@ -329,13 +338,13 @@ impl RocksEngine {
                 // If this write fails, the corruption is detected again later.
                 let _ = std::fs::write(path, source.as_ref());
             }
-            self.background_error(verb, object)(source)
+            self.report_bit_rot(verb, object)(source)
         }
     }
 
     /// Like [`engine_error`], but also records bit rot as latent corruption. For the reads that the
     /// node can keep running without: digests, backups and exports.
-    fn background_error(
+    fn report_bit_rot(
         &self,
         verb: &'static str,
         object: &'static str,
@@ -358,13 +367,11 @@ impl RocksEngine {
         self.cache.clone().set_capacity(capacity.min(self.limits.cache_bytes_max));
     }
 
-    /// Whether the disk has enough free space to keep deferring compaction during a bulk load. The
-    /// deferred compaction may rewrite the whole state, so it must start while the disk still has
-    /// space for a second copy.
+    /// Whether the disk has enough free space to keep deferring compaction during a bulk load.
     fn has_space_to_defer_compaction(&self) -> bool {
         let state_bytes = state_property(&self.db, "rocksdb.live-sst-files-size");
         let free_bytes = space::free_bytes(self.db.path()).unwrap_or(0);
-        free_bytes / 3 > state_bytes
+        free_bytes / DEFERRAL_SPACE_FACTOR > state_bytes
     }
 
     fn set_compactions_paused(&self, is_paused: bool) -> Result<(), rocksdb::Error> {
@@ -447,7 +454,7 @@ impl Engine for RocksEngine {
         self.traffic.count_writes(puts, batch.len() as u64 - puts);
         let mut options = WriteOptions::default();
         options.disable_wal(true);
-        self.db.write_opt(batch, &options).map_err(self.foreground_error("write", "state"))
+        self.db.write_opt(batch, &options).map_err(self.rebuild_on_bit_rot("write", "state"))
     }
 
     fn flush_state(&self, wait: bool) -> Result<(), StoreError> {
@@ -457,24 +464,26 @@ impl Engine for RocksEngine {
             // RocksDB declined the flush because writes are stalled. A caller that does not wait
             // accepts that the flush may be skipped.
             Err(error) if !wait && error.kind() == ErrorKind::TryAgain => Ok(()),
-            flushed => flushed.map_err(self.foreground_error("flush", "state")),
+            flushed => flushed.map_err(self.rebuild_on_bit_rot("flush", "state")),
         }
     }
 
     fn get(&self, key: &Key) -> Result<Option<Vec<u8>>, StoreError> {
-        self.db.get_cf(&self.family_to_read(1), key).map_err(self.foreground_error("read", "state"))
+        self.db
+            .get_cf(&self.family_to_read(1), key)
+            .map_err(self.rebuild_on_bit_rot("read", "state"))
     }
 
     fn get_state_many(&self, keys: &[Key]) -> Result<Vec<Option<Vec<u8>>>, StoreError> {
         multi_get::get_many(&self.db, &self.family_to_read(keys.len()), keys)
-            .map_err(self.foreground_error("read", "state"))
+            .map_err(self.rebuild_on_bit_rot("read", "state"))
     }
 
     fn get_durable_state(&self, key: &Key) -> Result<Option<Vec<u8>>, StoreError> {
         let mut options = ReadOptions::default();
         options.set_read_tier(ReadTier::Persisted);
         let value = self.db.get_cf_opt(&self.family(), key, &options);
-        value.map_err(self.foreground_error("read", "the durable state"))
+        value.map_err(self.rebuild_on_bit_rot("read", "the durable state"))
     }
 
     fn scan(&self, from: &Key, until: &Key, visitor: RowVisitor<'_>) -> Result<(), StoreError> {
@@ -487,7 +496,7 @@ impl Engine for RocksEngine {
             }
             iterator.next();
         }
-        iterator.status().map_err(self.foreground_error("scan", "state"))
+        iterator.status().map_err(self.rebuild_on_bit_rot("scan", "state"))
     }
 
     fn scan_back(&self, from: &Key, until: &Key, limit: usize) -> Result<Vec<Row>, StoreError> {
@@ -503,10 +512,11 @@ impl Engine for RocksEngine {
             }
             iterator.prev();
         }
-        iterator.status().map_err(self.foreground_error("scan", "state"))?;
+        iterator.status().map_err(self.rebuild_on_bit_rot("scan", "state"))?;
         Ok(rows)
     }
 
+    /// For long scans, such as backups. Does not fill the cache, and treats bit rot as latent.
     fn pin(&self, from: &Key, until: Option<&Key>) -> Box<dyn PinnedRows + '_> {
         let mut options = scan_options();
         if let Some(until) = until {
@@ -517,9 +527,10 @@ impl Engine for RocksEngine {
         // An iterator reads from an implicit snapshot taken at its creation.
         let iterator = self.db.raw_iterator_cf_opt(&self.family_to_read(1), options);
         let from = Some(from.clone());
-        Box::new(PinnedIterator { engine: self, iterator, from, is_background: true })
+        Box::new(PinnedIterator { engine: self, iterator, from, is_bit_rot_latent: true })
     }
 
+    /// For short scans that serve requests. Treats the cache and bit rot as [`Self::scan`] does.
     fn iter_state(&self, from: &Key, until: &Key) -> Box<dyn PinnedRows + '_> {
         let options = scan_options_until(until.as_ref());
         let iterator = self.db.raw_iterator_cf_opt(&self.family_to_read(1), options);
@@ -527,7 +538,7 @@ impl Engine for RocksEngine {
             engine: self,
             iterator,
             from: Some(from.clone()),
-            is_background: false,
+            is_bit_rot_latent: false,
         })
     }
 
@@ -640,8 +651,8 @@ struct PinnedIterator<'a> {
     iterator: DBRawIteratorWithThreadMode<'a, Db>,
     /// The key to seek to on the first call to `next`.
     from: Option<Key>,
-    /// See [`RocksEngine::background_error`].
-    is_background: bool,
+    /// Chooses [`RocksEngine::report_bit_rot`] instead of [`RocksEngine::rebuild_on_bit_rot`].
+    is_bit_rot_latent: bool,
 }
 
 impl PinnedRows for PinnedIterator<'_> {
@@ -653,9 +664,9 @@ impl PinnedRows for PinnedIterator<'_> {
         if !self.iterator.valid()
             && let Err(error) = self.iterator.status()
         {
-            return Err(match self.is_background {
-                true => self.engine.background_error("scan", "state")(error),
-                false => self.engine.foreground_error("scan", "state")(error),
+            return Err(match self.is_bit_rot_latent {
+                true => self.engine.report_bit_rot("scan", "state")(error),
+                false => self.engine.rebuild_on_bit_rot("scan", "state")(error),
             });
         }
         Ok(self.iterator.item())
@@ -712,7 +723,7 @@ fn read_page(
     options.fill_cache(false);
     options.set_verify_checksums(true);
     let iterator = snapshot.raw_iterator_cf_opt(&engine.family(), options);
-    let mut rows = PinnedIterator { engine, iterator, from: Some(from), is_background: true };
+    let mut rows = PinnedIterator { engine, iterator, from: Some(from), is_bit_rot_latent: true };
     Page::read(&mut rows, bytes_max)
 }
 

@@ -144,6 +144,46 @@ struct Turn {
     earliest_us: u64,
 }
 
+/// One partition's turns under a shared rate limit. All times are in microseconds.
+struct Rotation {
+    /// How long a turn can be used after it starts.
+    turn_length_us: u64,
+    /// The time from one of this partition's turns to its next.
+    cycle_us: u64,
+    /// The start of its turn within each cycle.
+    phase_us: u64,
+}
+
+impl Rotation {
+    fn new(share: RateShare, limit: u64, period_us: u64) -> Self {
+        let partitions = u64::from(share.partitions);
+        let mut turn_length_us = (period_us / TURN_PERIOD_DIVISOR).max(BURST_US);
+        let has_large_remainder = (limit % partitions) * TURN_PERIOD_DIVISOR > limit;
+        if has_large_remainder {
+            let long_turn_us = LONG_TURN_US.min(2 * period_us / TURN_PERIOD_DIVISOR);
+            turn_length_us = turn_length_us.max(long_turn_us);
+        }
+        // With this spacing, no period overlaps more than `limit` turns of all partitions.
+        let spacing_us = (period_us + turn_length_us).div_ceil(limit);
+        Self {
+            turn_length_us,
+            cycle_us: spacing_us * partitions,
+            phase_us: spacing_us * u64::from(share.number),
+        }
+    }
+
+    /// The start of the first turn that starts after `after_us`.
+    fn turn_after(&self, after_us: u64) -> u64 {
+        let cycles = (after_us + 1).saturating_sub(self.phase_us).div_ceil(self.cycle_us);
+        self.phase_us + cycles * self.cycle_us
+    }
+
+    /// The start of the first turn that has not ended at `at_us`.
+    fn open_turn(&self, at_us: u64) -> u64 {
+        self.turn_after(at_us.saturating_sub(self.turn_length_us))
+    }
+}
+
 impl ClaimLimits {
     /// Returns `None` if a job may be claimed now.
     pub fn block(&self, usage: &ClaimUsage, now_ms: InstantMs) -> Option<Block> {
@@ -202,40 +242,32 @@ impl ClaimLimits {
 
     /// Each interval of one period is assigned `rate_limit` consecutive turns, beginning with the
     /// first that has not ended at its start. A partition makes no more claims in the interval than
-    /// it has turns among those, which is `quota` or one more.
+    /// it has turns among those, which is its `quota`, or that and one *extra* turn.
     fn next_shared_turn(&self, share: RateShare, usage: &RateUsage, now_ms: InstantMs) -> Turn {
         let limit = u64::from(self.rate_limit);
-        let partitions = u64::from(share.partitions);
         let period_us = self.rate_period_ms * 1_000;
-        let now_us = now_ms * 1_000;
-        let mut turn_length_us = (period_us / TURN_PERIOD_DIVISOR).max(BURST_US);
-        let has_large_remainder = limit % partitions * TURN_PERIOD_DIVISOR > limit;
-        if has_large_remainder {
-            turn_length_us =
-                turn_length_us.max(LONG_TURN_US.min(2 * period_us / TURN_PERIOD_DIVISOR));
-        }
-        let spacing_us = (period_us + turn_length_us).div_ceil(limit);
-        let rotation_us = spacing_us * partitions;
-        let phase_us = spacing_us * u64::from(share.number);
-        // The start of this partition's first turn after `after_us`.
-        let turn_after = |after_us: u64| {
-            phase_us + (after_us + 1).saturating_sub(phase_us).div_ceil(rotation_us) * rotation_us
-        };
+        let rotation = Rotation::new(share, limit, period_us);
+        let quota = limit / u64::from(share.partitions);
+
+        // The pace: take the first turn that has neither ended nor been used.
         let last_us = usage.last_turn_us(now_ms).unwrap_or(0);
-        let even_us = turn_after(now_us.saturating_sub(turn_length_us).max(last_us));
-        let quota = limit / partitions;
+        let even_us = rotation.open_turn(now_ms * 1_000).max(rotation.turn_after(last_us));
+
+        // No period may have more than `quota + 1` claims.
         let within_limit_us =
             usage.nth_latest_us(quota + 1, now_ms).map_or(0, |at_us| at_us + period_us);
         if quota == 0 {
+            // Every claim is an extra one, and must wait for its turn.
             return Turn { even_us, earliest_us: even_us.max(within_limit_us) };
         }
-        // From this time on, the intervals that contain the last `quota` claims have an extra turn.
-        let extra_us =
-            |at_us: u64| turn_after(at_us.saturating_sub(turn_length_us)) + quota * rotation_us;
-        let over_quota = usage.nth_latest_us(quota, now_ms);
-        let over_quota_us = over_quota.map_or(0, |at_us| extra_us(at_us).min(at_us + period_us));
+
+        // After `quota` claims, wait for the extra turn, or until the oldest is a period old.
+        let within_quota_us = usage.nth_latest_us(quota, now_ms).map_or(0, |oldest_us| {
+            let extra_turn_us = rotation.open_turn(oldest_us) + quota * rotation.cycle_us;
+            extra_turn_us.min(oldest_us + period_us)
+        });
         let paced_us = even_us.saturating_sub(self.rounds_us());
-        Turn { even_us, earliest_us: paced_us.max(over_quota_us).max(within_limit_us) }
+        Turn { even_us, earliest_us: paced_us.max(within_quota_us).max(within_limit_us) }
     }
 }
 

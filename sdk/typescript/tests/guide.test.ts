@@ -24,16 +24,25 @@ import { startTestNode } from "../src/node/testing.js";
 const guide = readFileSync("../../docs/guides/typescript.md", "utf8");
 const blocksOf = (text: string, language: string) =>
   [...text.matchAll(new RegExp("```" + language + "\n(.*?)```", "gs"))].map((match) => match[1]!);
-const frameworkBlocks = blocksOf(guide.slice(0, guide.indexOf("## Testing")), "ts");
+/** Returns the text between each pair of backticks. */
+const codeSpansOf = (text: string) => text.split("`").filter((_, index) => index % 2 === 1);
+const blockWith = (blocks: string[], text: string) => blocks.find((block) => block.includes(text))!;
+const testingStart = guide.indexOf("## Testing");
+const frameworkBlocks = blocksOf(guide.slice(0, testingStart), "ts");
+const firstExample = frameworkBlocks[0]!;
+const testExample = blocksOf(guide.slice(testingStart), "js")[0]!;
 const bullmqGuide = readFileSync("../../docs/guides/bullmq.md", "utf8");
 const bullmqExamples = blocksOf(bullmqGuide, "ts").join("");
 
 /** Returns the BullMQ guide's examples, and a handler with the code in its tables' last column. */
 function bullmqGuideCode(): string {
-  const cells = bullmqGuide.match(/(?<=\| )[^|\n]+(?= \|$)/gm)!;
-  const spans = cells.flatMap((cell) => cell.split("`").filter((_, index) => index % 2));
-  const calls = spans.filter((span) => /^(app\.|ctx\.|job\.|throw )/.test(span));
-  const options = spans.filter((span) => /^\{ (?!seconds)/.test(span));
+  const lastCellOfRow = /(?<=\| )[^|\n]+(?= \|$)/gm;
+  const callOrThrow = /^(app\.|ctx\.|job\.|throw )/;
+  // Any object literal, except for a duration such as `{ seconds: 30 }`.
+  const enqueueOptions = /^\{ (?!seconds)/;
+  const spans = bullmqGuide.match(lastCellOfRow)!.flatMap(codeSpansOf);
+  const calls = spans.filter((span) => callOrThrow.test(span));
+  const options = spans.filter((span) => enqueueOptions.test(span));
   assert.ok(calls.length && options.length);
   const statements = [...calls, ...options.map((option) => `app.enqueue(send, mail, ${option})`)];
   return `import { JobFailure } from "boomerang-sdk";
@@ -78,10 +87,11 @@ test("the project's README installs the SDK, and its job and test run", async (t
   const pages = ["README.md", "docs/getting-started.md"]
     .map((page) => readFileSync(`../../${page}`, "utf8"))
     .join("");
-  const install = blocksOf(pages, "sh").find((block) => block.includes("./sdk/typescript"));
-  const [app, appTest] = blocksOf(pages, "js");
-  writeFileSync(join(directory, "app.mjs"), app!.replace('"2s"', '"100ms"'));
-  writeFileSync(join(directory, "app.test.mjs"), appTest!);
+  const install = blockWith(blocksOf(pages, "sh"), "./sdk/typescript");
+  const app = blockWith(blocksOf(pages, "js"), '"2s"');
+  const appTest = blockWith(blocksOf(pages, "js"), "node:test");
+  writeFileSync(join(directory, "app.mjs"), app.replace('"2s"', '"100ms"'));
+  writeFileSync(join(directory, "app.test.mjs"), appTest);
   writeFileSync(join(directory, "package.json"), "{}"); // Keeps npm out of the parent directories.
   // The copy includes the installed packages, so npm needs no registry.
   cpSync(new URL("../..", import.meta.url), join(directory, "sdk/typescript"), {
@@ -133,10 +143,11 @@ test("the framework's examples compile", () => {
 test("the first example runs, and so does the encryption middleware", async (t) => {
   const node = await startTestNode();
   t.after(node.stop);
-  assert.deepEqual(blocksOf(readFileSync("README.md", "utf8"), "ts"), frameworkBlocks.slice(0, 1));
-  assert.equal(await run(frameworkBlocks[0]!, { BOOMERANG_URL: node.url }), "paid by transfer\n");
+  assert.deepEqual(blocksOf(readFileSync("README.md", "utf8"), "ts"), [firstExample]);
+  assert.equal(await run(firstExample, { BOOMERANG_URL: node.url }), "paid by transfer\n");
 
-  const middleware = frameworkBlocks.at(-1)!.split("app.use")[0]!;
+  // Import only the definition, without the lines that install it.
+  const middleware = blockWith(frameworkBlocks, "encryptPayloads").split("app.use")[0]!;
   const { encryptPayloads } = await import(
     `data:text/javascript,${encodeURIComponent(toJavaScript(middleware))}`
   );
@@ -151,7 +162,7 @@ test("the first example runs, and so does the encryption middleware", async (t) 
 });
 
 test("the example of a test passes", async () => {
-  assert.match(await run(blocksOf(guide.slice(guide.indexOf("## Testing")), "js")[0]!), /pass 1\b/);
+  assert.match(await run(testExample), /pass 1\b/);
 });
 
 test("the BullMQ guide's examples run, and a job is forwarded only once", async (t) => {

@@ -56,6 +56,14 @@ const RESTART_DELAY: Duration = Duration::from_secs(5);
 #[error("{0}")]
 struct NotReady(String);
 
+/// The result of one round of planning.
+struct Changes {
+    /// The rows to write to etcd.
+    rows: PlacementTable,
+    /// Whether some group does not match its current row yet.
+    is_converging: bool,
+}
+
 #[derive(Clone)]
 pub struct Controller {
     pub link: EtcdConnector,
@@ -187,7 +195,7 @@ impl Controller {
     ) -> Result<bool, EtcdError> {
         let nodes = node_states(view, &self.cluster, |node| self.is_lost(view, node));
         let replicas = view.config.as_ref().map_or(1, |config| usize::from(config.replicas));
-        let mut table = view.table();
+        let table = view.table();
         // This node is about to register again, which stores the cluster ID or ends its lease.
         if !view.belongs_to(self.cluster.id()) {
             return Ok(true);
@@ -195,69 +203,90 @@ impl Controller {
         let slot_map = self.slots.slot_map();
         // A complete table has one row per shard, plus one for the system shard.
         let has_missing_rows = table.len() <= usize::from(slot_map.shards);
-        let new_rows = match has_missing_rows {
-            true => self.missing_rows(&table, view, &nodes, replicas),
-            false => Ok(PlacementTable::new()),
-        };
-        let new_rows = match new_rows {
-            Ok(rows) => rows,
-            Err(reason) => {
-                if logged_reason.as_ref() != Some(&reason) {
-                    tracing::info!(%reason, "cannot create placement for some shards yet");
-                    *logged_reason = Some(reason);
-                }
-                // New shards that own no slots yet must not block planning for the existing ones.
-                let mut required =
-                    [GroupId::SYSTEM].into_iter().chain(slot_map.owners.iter().copied());
-                if required.any(|group| !table.contains_key(&group)) {
+        let mut new_rows = PlacementTable::new();
+        if has_missing_rows {
+            match self.missing_rows(&table, view, &nodes, replicas) {
+                Ok(rows) => new_rows = rows,
+                Err(reason) => {
+                    log_if_changed(reason, logged_reason);
+                    // The first rows depend on the nodes' statuses, so refresh those and retry.
                     if table.is_empty() {
                         self.cluster.poll_now();
+                        return Ok(true);
                     }
-                    return Ok(table.is_empty());
+                    // New shards that own no slots yet must not block planning for the others.
+                    let mut required =
+                        [GroupId::SYSTEM].into_iter().chain(slot_map.owners.iter().copied());
+                    if required.any(|group| !table.contains_key(&group)) {
+                        return Ok(false);
+                    }
                 }
-                PlacementTable::new()
             }
-        };
+        }
+        // The cluster ID must exist before any row does.
         if view.cluster_id.is_none() {
             self.create_cluster_id(client, view, revision).await?;
             return Ok(true);
         }
-        let rows = if !new_rows.is_empty() {
-            new_rows
-        } else {
-            let cached = self.cluster.table();
-            let is_newer = |(group, row): &(&GroupId, &PlacementRow)| {
-                table.get(group).is_some_and(|stored| stored.epoch < row.epoch)
-            };
-            // A row may be older in etcd than in this node's cache, for example because etcd was
-            // restored from a backup. Write the cached version back to etcd.
-            let rolled_back: PlacementTable =
-                cached.iter().filter(is_newer).map(|(group, row)| (*group, row.clone())).collect();
-            table.extend(rolled_back.clone());
-            let unconverged = unconverged_groups(&self.cluster, &*self.clock, &table);
-            if !unconverged.is_empty() {
-                self.cluster.poll_now();
-            }
-            let mut changes = plan_replacements(&self.cluster, &*self.clock, &table, &nodes);
-            if changes.is_empty() {
-                changes = plan(&table, &nodes, replicas, &unconverged);
-            }
-            let mut rows: PlacementTable =
-                changes.into_iter().map(|change| (change.group, change.row)).collect();
-            for (group, row) in &rows {
-                tracing::info!(shard = %group, epoch = row.epoch, replicas = ?describe_replicas(row), "changing placement");
-            }
-            for (group, row) in rolled_back {
-                rows.entry(group).or_insert(row);
-            }
+        let rows = if new_rows.is_empty() {
+            let Changes { rows, is_converging } = self.plan_changes(table, &nodes, replicas);
             if rows.is_empty() {
-                return Ok(!unconverged.is_empty());
+                return Ok(is_converging);
             }
             rows
+        } else {
+            new_rows
         };
+        self.write_in_chunks(client, view, revision, rows).await?;
+        Ok(true)
+    }
+
+    /// Plans the next changes to `table`, the rows in etcd. Replacing lost replicas takes priority
+    /// over all other moves.
+    fn plan_changes(&self, mut table: PlacementTable, nodes: &Nodes, replicas: usize) -> Changes {
+        let newer_cached = self.newer_cached_rows(&table);
+        table.extend(newer_cached.clone());
+        let unconverged = unconverged_groups(&self.cluster, &*self.clock, &table);
+        let is_converging = !unconverged.is_empty();
+        if is_converging {
+            self.cluster.poll_now();
+        }
+        let mut changes = plan_replacements(&self.cluster, &*self.clock, &table, nodes);
+        if changes.is_empty() {
+            changes = plan(&table, nodes, replicas, &unconverged);
+        }
+        let mut rows: PlacementTable =
+            changes.into_iter().map(|change| (change.group, change.row)).collect();
+        for (group, row) in &rows {
+            tracing::info!(shard = %group, epoch = row.epoch, replicas = ?describe_replicas(row), "changing placement");
+        }
+        for (group, row) in newer_cached {
+            rows.entry(group).or_insert(row);
+        }
+        Changes { rows, is_converging }
+    }
+
+    /// The rows that are newer in this node's cache than in `table`, for example because etcd was
+    /// restored from a backup. They must be written back to etcd.
+    fn newer_cached_rows(&self, table: &PlacementTable) -> PlacementTable {
+        let cached = self.cluster.table();
+        let is_newer = |(group, row): &(&GroupId, &PlacementRow)| {
+            table.get(group).is_some_and(|stored| stored.epoch < row.epoch)
+        };
+        cached.iter().filter(is_newer).map(|(group, row)| (*group, row.clone())).collect()
+    }
+
+    /// Writes `rows` in as many transactions as needed. Stops at the first conflict.
+    async fn write_in_chunks(
+        &self,
+        client: &mut EtcdClient,
+        view: &View,
+        revision: i64,
+        rows: PlacementTable,
+    ) -> Result<(), EtcdError> {
         let rows: Vec<(GroupId, PlacementRow)> = rows.into_iter().collect();
-        for rows in rows.chunks(ROWS_PER_TXN_MAX) {
-            let is_written = self.write(client, view, revision, rows).await.inspect_err(
+        for chunk in rows.chunks(ROWS_PER_TXN_MAX) {
+            let is_written = self.write(client, view, revision, chunk).await.inspect_err(
                 |error| tracing::warn!(%error, "cannot write placement to etcd, retrying"),
             )?;
             if !is_written {
@@ -265,7 +294,7 @@ impl Controller {
                 break;
             }
         }
-        Ok(true)
+        Ok(())
     }
 
     /// Does nothing if this node is no longer the controller, or if a member of an existing cluster
@@ -375,6 +404,13 @@ impl Controller {
         let mut new_rows = add_initial_rows(rows, self.slots.slot_map().shards, nodes, replicas);
         new_rows.retain(|group, _| !table.contains_key(group));
         Ok(new_rows)
+    }
+}
+
+fn log_if_changed(reason: NotReady, logged_reason: &mut Option<NotReady>) {
+    if logged_reason.as_ref() != Some(&reason) {
+        tracing::info!(%reason, "cannot create placement for some shards yet");
+        *logged_reason = Some(reason);
     }
 }
 

@@ -3,6 +3,10 @@
 //! The nodes that respond are the *survivors*, and all others are removed. A group that still has a
 //! quorum is *kept*. Any other group is *rebuilt* from the one replica that has the writes of all
 //! the others. If there is no such replica, the operator chooses one with `--keep-node`.
+//!
+//! A rebuilt shard may have missed slot migrations. A *slot repair* makes it release and acquire
+//! slots until it agrees with the system shard's slot map. Each of those two *phases* uses up a
+//! migration number, which must be above the shard's last one.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -130,6 +134,26 @@ pub struct SlotRepair {
 }
 
 impl SlotRepair {
+    /// The repair that takes a shard from its `owned` slots to the `expected` ones.
+    fn new(owned: &SlotSet, expected: SlotSet, number: u64) -> Self {
+        let mut release = owned.clone();
+        release.remove(&expected);
+        let mut acquire = expected;
+        acquire.remove(owned);
+        Self { release, acquire, number }
+    }
+
+    fn phases(&self) -> u64 {
+        u64::from(!self.release.is_empty()) + u64::from(!self.acquire.is_empty())
+    }
+
+    fn can_apply_to(&self, row: &OwnedRow) -> bool {
+        // An unfinished import leaves tasks without some of their rows.
+        let acquires_partial_import =
+            !self.acquire.is_empty() && row.last_import > row.last_migration;
+        !acquires_partial_import && row.last_migration + self.phases() <= self.number
+    }
+
     pub(super) fn requests(self, initial_shards: u16) -> Vec<Request> {
         let Self { release, acquire, number } = self;
         let request = |number: u64, phase: MigrationPhase| {
@@ -314,6 +338,21 @@ fn is_electable(candidate: &ReplicaSurvey, replicas: &Replicas<'_>) -> bool {
         && candidate.voter_sets.iter().all(has_majority)
 }
 
+/// The replica that leads or could be elected, with its node. `None` if the group has no quorum.
+fn likely_leader<'a>(replicas: &Replicas<'a>) -> Option<(u64, &'a ReplicaSurvey)> {
+    replicas
+        .iter()
+        .map(|(node_id, replica)| (*node_id, *replica))
+        .filter(|(_, replica)| replica.is_leader || is_electable(replica, replicas))
+        .max_by_key(|(_, replica)| (replica.is_leader, replica.last_log))
+}
+
+/// The replicas whose log is not empty, with their nodes.
+fn with_data<'a>(replicas: &Replicas<'a>) -> impl Iterator<Item = (u64, &'a ReplicaSurvey)> {
+    let all = replicas.iter().map(|(node_id, replica)| (*node_id, *replica));
+    all.filter(|(_, replica)| replica.last_log.is_some())
+}
+
 fn source_of(replica: &ReplicaSurvey) -> Source {
     match (replica.is_running, replica.is_voter(replica.replica)) {
         (false, _) => Source::LostReplica,
@@ -341,6 +380,39 @@ fn candidates(replicas: &Replicas<'_>, after_rollback: bool) -> Vec<Candidate> {
     replicas.iter().filter(|(_, replica)| replica.last_log.is_some()).map(candidate).collect()
 }
 
+/// Returns the slots that `shard` should own, and the highest migration number that its repair may
+/// use. `slots` is the assignment in `map`, which a pending migration has not changed yet. Fails
+/// with the source shard if that migration cannot resume.
+fn repair_target(
+    shard: ShardId,
+    slots: &Slots,
+    map: &SlotsRow,
+    owned: &BTreeMap<GroupId, OwnedRow>,
+) -> Result<(SlotSet, u64), GroupId> {
+    let latest = map.last_migration;
+    let mut expected = slots.owned_by(shard);
+    let Some(pending) = map.migration.as_ref().filter(|row| !row.transferred) else {
+        return Ok((expected, latest));
+    };
+    let SlotMove { slots: moving, from, to } = &pending.slot_move;
+    // The source has finished once it has released the slots, the target once it has acquired them.
+    let has_finished = |shard: ShardId| owned[&GroupId::of_shard(shard)].last_migration == latest;
+    let has_imported = |shard: ShardId| owned[&GroupId::of_shard(shard)].last_import == latest;
+    if shard == *from && (has_finished(*from) || has_finished(*to)) {
+        expected.remove(moving);
+        Ok((expected, latest))
+    } else if shard == *to && has_finished(*to) {
+        expected.add(moving);
+        Ok((expected, latest))
+    } else if shard == *to && has_imported(*to) && !has_finished(*from) {
+        // The rows imported so far are newer than the source's, and would be mixed with them.
+        Err(GroupId::of_shard(*from))
+    } else {
+        // Leave the latest number to the pending migration, which may still need it.
+        Ok((expected, latest.saturating_sub(1)))
+    }
+}
+
 impl Candidate {
     /// Whether rebuilding the group from the replica on `node_id` loses none of this one's writes.
     pub fn is_kept_by(&self, node_id: u64) -> bool {
@@ -356,40 +428,38 @@ impl Plan {
         replicas: &Replicas<'a>,
         keep_nodes: &[u64],
     ) -> Option<&'a ReplicaSurvey> {
-        let all = || replicas.iter().map(|(node_id, replica)| (*node_id, *replica));
-        let leader = all()
-            .filter(|(_, replica)| replica.is_leader || is_electable(replica, replicas))
-            .max_by_key(|(_, replica)| (replica.is_leader, replica.last_log));
-        let is_forked = all().any(|(_, replica)| replica.is_forked);
-        if let Some((node_id, leader)) = leader.filter(|_| !is_forked) {
+        let is_forked = replicas.values().any(|replica| replica.is_forked);
+        if !is_forked && let Some((node_id, leader)) = likely_leader(replicas) {
             let members = self.surviving_members(node_id, leader);
             self.kept.insert(group, members);
             return Some(leader);
         }
-        let load = |node_id: u64| {
-            (self.rebuilt.values().filter(|rebuild| rebuild.node_id == node_id).count(), node_id)
-        };
         // A mix of running and lost replicas indicates a rollback. If none is running, the cause
         // may be an interrupted recovery instead.
-        let running = all().filter(|(_, replica)| replica.is_running).count();
-        let after_rollback = is_forked || (1..replicas.len()).contains(&running);
+        let running = replicas.values().filter(|replica| replica.is_running).count();
+        let is_partly_running = running > 0 && running < replicas.len();
+        self.add_rebuild(group, replicas, keep_nodes, is_forked || is_partly_running)
+    }
+
+    /// Adds the group to `rebuilt`, and to `conflicts` if every choice loses writes. Returns the
+    /// replica to rebuild it from, or `None` if no replica has data.
+    fn add_rebuild<'a>(
+        &mut self,
+        group: GroupId,
+        replicas: &Replicas<'a>,
+        keep_nodes: &[u64],
+        after_rollback: bool,
+    ) -> Option<&'a ReplicaSurvey> {
         let candidates = candidates(replicas, after_rollback);
-        let is_complete = |node_id: &u64| candidates.iter().all(|other| other.is_kept_by(*node_id));
-        let with_data = || all().filter(|(_, replica)| replica.last_log.is_some());
-        let complete = with_data().filter(|(node_id, _)| is_complete(node_id)).max_by_key(
-            |(node_id, replica)| {
-                let is_intact = !self.corrupt_nodes.contains(node_id);
-                // After a rollback, these replicas differ only in blank entries.
-                let position = replica.last_log.filter(|_| !after_rollback);
-                (position, is_intact, source_of(replica), Reverse(load(*node_id)))
-            },
-        );
-        let chosen = keep_nodes.iter().find_map(|keep| with_data().find(|(id, _)| id == keep));
+        let complete = self.best_complete_replica(replicas, &candidates, after_rollback);
+        let operator_choice =
+            keep_nodes.iter().find_map(|keep| with_data(replicas).find(|(id, _)| id == keep));
         // The last fallback is only a placeholder: `make_plan` then returns `ChoiceNeeded`.
-        let best = complete.or(chosen).or_else(|| with_data().next());
-        let least_loaded = || self.survivors.iter().copied().min_by_key(|node_id| load(*node_id));
-        let node_id = best.map(|(node_id, _)| node_id).or_else(least_loaded)?;
-        let replica = best.map(|(_, replica)| replica);
+        let best = complete.or(operator_choice).or_else(|| with_data(replicas).next());
+        let (node_id, replica) = match best {
+            Some((node_id, replica)) => (node_id, Some(replica)),
+            None => (self.survivors.iter().copied().min_by_key(|node| self.load(*node))?, None),
+        };
         let rebuild = Rebuild {
             node_id,
             source: replica.map_or(Source::Empty, source_of),
@@ -402,6 +472,28 @@ impl Plan {
             self.conflicts.insert(group, candidates);
         }
         replica
+    }
+
+    /// The preferred replica among those that have the writes of all `candidates`, with its node.
+    fn best_complete_replica<'a>(
+        &self,
+        replicas: &Replicas<'a>,
+        candidates: &[Candidate],
+        after_rollback: bool,
+    ) -> Option<(u64, &'a ReplicaSurvey)> {
+        with_data(replicas)
+            .filter(|(node_id, _)| candidates.iter().all(|other| other.is_kept_by(*node_id)))
+            .max_by_key(|(node_id, replica)| {
+                let is_intact = !self.corrupt_nodes.contains(node_id);
+                // After a rollback, these replicas differ only in blank entries.
+                let position = replica.last_log.filter(|_| !after_rollback);
+                (position, is_intact, source_of(replica), Reverse(self.load(*node_id)))
+            })
+    }
+
+    /// A sort key for nodes: the number of groups that the node rebuilds so far, then its ID.
+    fn load(&self, node_id: u64) -> (usize, u64) {
+        (self.rebuilt.values().filter(|rebuild| rebuild.node_id == node_id).count(), node_id)
     }
 
     fn surviving_members(
@@ -432,42 +524,16 @@ impl Plan {
         if owned.values().any(|row| row.last_migration.max(row.last_import) > latest) {
             return Err(GroupId::SYSTEM);
         }
-        let pending = map.migration.as_ref().filter(|row| !row.transferred);
-        let has_finished =
-            |shard: ShardId| owned[&GroupId::of_shard(shard)].last_migration == latest;
         for (&group, row) in owned {
             let Some(shard) = group.shard() else { continue };
-            let mut expected = slots.owned_by(shard);
-            // The repair must not use a migration number that the pending migration still needs.
-            let mut number = latest;
-            if let Some(SlotMove { slots: moving, from, to }) = pending.map(|row| &row.slot_move) {
-                if shard == *from && (has_finished(*from) || has_finished(*to)) {
-                    expected.remove(moving);
-                } else if shard == *to && has_finished(*to) {
-                    expected.add(moving);
-                } else if shard == *to && row.last_import == latest && !has_finished(*from) {
-                    // The rows imported so far are newer than the source's, and would be mixed with
-                    // them.
-                    return Err(GroupId::of_shard(*from));
-                } else {
-                    number = latest.saturating_sub(1);
-                }
-            }
-            let mut release = row.slots.clone();
-            release.remove(&expected);
-            let mut acquire = expected;
-            acquire.remove(&row.slots);
-            let phases = u64::from(!release.is_empty()) + u64::from(!acquire.is_empty());
-            if phases == 0 {
+            let (expected, number) = repair_target(shard, &slots, map, owned)?;
+            let repair = SlotRepair::new(&row.slots, expected, number);
+            if repair.phases() == 0 {
                 continue;
             }
-            // An unfinished import leaves tasks without some of their rows.
-            let is_partial = !acquire.is_empty() && row.last_import > row.last_migration;
-            // Each phase needs a migration number above the shard's last one.
+            // Only a rebuilt shard can be repaired.
             match self.rebuilt.get_mut(&group) {
-                Some(rebuild) if !is_partial && row.last_migration + phases <= number => {
-                    rebuild.slot_repair = Some(SlotRepair { release, acquire, number });
-                }
+                Some(rebuild) if repair.can_apply_to(row) => rebuild.slot_repair = Some(repair),
                 _ => return Err(group),
             }
         }

@@ -7,9 +7,15 @@
 //! **Rate.** Tokens accrue evenly, and at most [`BURST`] worth of them is saved up. They expire
 //! after [`TOKEN_LIFETIME`], so any 10 s contain at most 10.8 s worth of attempts, plus one. A new
 //! coordinator assumes that its predecessor granted a token just before the term began, which
-//! keeps that bound across a failover. For a slow rate, that would cause a long wait. The caller
-//! therefore stores the time of each such grant ([`is_slow`]). A slow token that is lost or
-//! expires would cause such a wait too, so it is refunded when its node repeats the request.
+//! keeps that bound across a failover.
+//!
+//! **Slow rates.** Below one token per second ([`is_slow`]), wasting a token causes a long wait, so
+//! two more rules apply:
+//!
+//! - The caller stores the time of each grant, and a new coordinator continues from that time.
+//! - A token that is lost or expires is *refunded*: it can be granted again at once. A node sends
+//!   the same [`Demand::token_id`] until it has used a token, and omits the ID while it holds one.
+//!   A later request with the last grant's ID therefore proves that the token will never be used.
 //!
 //! **Concurrency.** The permits that all nodes hold never exceed the limit. A permit is granted to
 //! another node only after its holder reports that it has given it up, or has been silent for so
@@ -69,7 +75,8 @@ pub struct Coordinator {
 struct Account {
     /// When the last granted token accrued, in nanoseconds. Negative for an earlier term.
     last_token_ns: Option<i128>,
-    /// Replaces the stored grant's request, once this coordinator has granted or refunded a token.
+    /// The request that got the last token, or a default one after a refund. While this is `None`,
+    /// the request in [`Claim::last_grant`] applies.
     last_request: Option<TokenRequest>,
     /// The longest that any node has reported.
     attempt_timeout: Duration,
@@ -136,15 +143,12 @@ impl Coordinator {
                 true => claimed.contains(destination),
                 false => now < share.requested_at + hold_time,
             });
-            let is_recent = |last_ns: i128| nanos(now) < last_ns + nanos(FAST_INTERVAL_MAX + BURST);
-            // The store does not record a refund.
-            let is_refunded = account.last_token_ns == Some(REFUNDED_NS);
-            !account.queue.is_empty() || is_refunded || account.last_token_ns.is_some_and(is_recent)
+            account.is_needed(now)
         });
         let grants = claims.iter().map(|claim| {
             let account = self.accounts.entry(claim.destination.clone()).or_default();
             let request = TokenRequest { id: claim.demand.token_id, sequence };
-            account.refund_if_repeated(request, claim);
+            account.refund_if_unused(request, claim);
             let grant = account.grant(now, node_id, claim, knows_all_nodes);
             if grant.tokens > 0 {
                 account.last_request = Some(request);
@@ -174,10 +178,22 @@ impl Account {
         PERMIT_LIFETIME.saturating_add(self.attempt_timeout)
     }
 
-    fn refund_if_repeated(&mut self, request: TokenRequest, claim: &Claim) {
-        let last = self.last_request.or(claim.last_grant.map(|(_, stored)| stored));
-        if is_slow(claim.limits) && last.is_some_and(|last| request.repeats(last)) {
+    /// Whether the account has shares, or knows something about the rate that a new one would not.
+    fn is_needed(&self, now: Duration) -> bool {
+        let is_recent = |last_ns: i128| nanos(now) < last_ns + nanos(FAST_INTERVAL_MAX + BURST);
+        // The store does not record a refund.
+        let is_refunded = self.last_token_ns == Some(REFUNDED_NS);
+        !self.queue.is_empty() || is_refunded || self.last_token_ns.is_some_and(is_recent)
+    }
+
+    /// At a slow rate, refunds the last token if `request` proves that it will never be used.
+    fn refund_if_unused(&mut self, request: TokenRequest, claim: &Claim) {
+        let stored_request = claim.last_grant.map(|(_, stored)| stored);
+        let granted_request = self.last_request.or(stored_request);
+        let is_unused = granted_request.is_some_and(|granted| request.repeats(granted));
+        if is_slow(claim.limits) && is_unused {
             self.last_token_ns = Some(REFUNDED_NS);
+            // No request repeats the default one, so the token is refunded only once.
             self.last_request = Some(TokenRequest::default());
         }
     }
@@ -265,6 +281,7 @@ impl Account {
     ) -> u32 {
         let now_ns = nanos(now);
         let interval_ns = nanos(interval);
+        // Any earlier time counts as this one, which limits the tokens that are saved up.
         let long_ago_ns = now_ns - interval_ns - nanos(BURST);
         let last_ns = *self.last_token_ns.get_or_insert_with(|| match claim.last_grant {
             _ if Fault::ForgetGrants.is_on() => long_ago_ns,

@@ -4,6 +4,11 @@
 //! limit, and a *permit* under a concurrency limit. The coordinator grants both. Tasks stay parked
 //! in the store until the gate has capacity to unpark them.
 //!
+//! At a *slow* rate ([`is_slow`]), the coordinator refunds a token that was lost or has expired. To
+//! get the refund, a gate picks a random *token ID* when it first wants a token, and sends that ID
+//! in every request that it makes while holding none. Using a token discards the ID, so a repeated
+//! ID tells the coordinator that the token it granted was not used.
+//!
 //! A gate exists while the node has parked, unparked or in-flight tasks for its destination, holds
 //! permits, or has an unused token to report. Its size does not depend on the number of parked
 //! tasks. All gates share one lock, which may be held while a shard's lock is taken, but not the
@@ -32,6 +37,8 @@ const PAGE_TASKS_MAX: u32 = 64;
 /// An unparked task can be cancelled or edited without reaching the gate. After this long, it no
 /// longer counts against the gate's capacity, unless the dispatcher has it.
 const UNPARKED_TIMEOUT: Duration = Duration::from_secs(1);
+/// The [`Demand::token_id`] that asks for no refund.
+const NO_TOKEN_ID: u64 = 0;
 
 /// The gates of all destinations.
 #[derive(Default)]
@@ -60,7 +67,8 @@ struct Gate {
     unparked: BTreeMap<ItemId, UnparkedTask>,
     /// Oldest first.
     tokens: VecDeque<Tokens>,
-    /// At a slow rate, set while the coordinator may count a token that this gate has not used.
+    /// At a slow rate, set from the first request for a token until one is used, or until the gate
+    /// has reported that it needs none.
     token_id: Option<u64>,
     /// Limits the attempts that are unparked or in flight.
     permits: u32,
@@ -167,28 +175,20 @@ impl Gate {
         self.was_waiting = waiting > 0;
         if waiting == 0 {
             self.permits = 0;
-            // Return a slow token. The tasks may have moved to another node.
+            // Drop an unused slow token, so that this request gets it refunded. The tasks may have
+            // moved to another node, which then needs it.
             if self.token_id.is_some() {
                 self.tokens.clear();
             }
         }
         self.held = self.held.min(self.permits.max(in_flight + unparked));
-        // Leave the tokens to other nodes if this one is out of permits, or has old unused tokens.
-        let has_started = std::mem::take(&mut self.has_started);
-        let is_blocked = self.permits > 0 && in_flight >= self.permits && !has_started;
-        let has_surplus = self.tokens() > unparked
-            && self.tokens.front().is_some_and(|old| old.requested + 3 * REQUEST_INTERVAL < now);
-        let tokens_wanted = match is_blocked || has_surplus {
-            true => 0,
-            false => waiting.saturating_sub(self.tokens()),
-        };
+        let tokens_wanted =
+            if self.is_stalled(now) { 0 } else { waiting.saturating_sub(self.tokens()) };
+        self.has_started = false;
         let held = self.held.max(in_flight);
         let attempt_timeout = self.attempt_timeout;
-        if tokens_wanted > 0 && self.tokens.is_empty() && is_slow(self.limits) {
-            self.token_id.get_or_insert_with(|| random::new_rng().random());
-        }
-        let token_id = self.token_id.filter(|_| self.tokens.is_empty()).unwrap_or(0);
-        (waiting > 0 || held > 0 || token_id != 0).then_some(Demand {
+        let token_id = self.token_id_to_send(tokens_wanted);
+        (waiting > 0 || held > 0 || token_id != NO_TOKEN_ID).then_some(Demand {
             waiting,
             in_flight,
             tokens: tokens_wanted,
@@ -196,6 +196,27 @@ impl Gate {
             attempt_timeout,
             token_id,
         })
+    }
+
+    /// Whether further tokens are better left to other nodes, because this one is out of permits or
+    /// has old unused tokens.
+    fn is_stalled(&self, now: Instant) -> bool {
+        let is_blocked = self.permits > 0 && self.in_flight >= self.permits && !self.has_started;
+        let has_surplus = self.tokens() > saturating_u32(self.unparked.len())
+            && self.tokens.front().is_some_and(|old| old.requested + 3 * REQUEST_INTERVAL < now);
+        is_blocked || has_surplus
+    }
+
+    /// The token ID for the next request. Picks one if the gate starts to want a slow token.
+    fn token_id_to_send(&mut self, tokens_wanted: u32) -> u64 {
+        // A token that the gate may still use must not be refunded.
+        if !self.tokens.is_empty() {
+            return NO_TOKEN_ID;
+        }
+        if tokens_wanted > 0 && is_slow(self.limits) {
+            self.token_id.get_or_insert_with(|| random::new_rng().random());
+        }
+        self.token_id.unwrap_or(NO_TOKEN_ID)
     }
 }
 
@@ -414,7 +435,7 @@ impl Gates {
                 let expires = requested + grant.token_lifetime;
                 gate.tokens.push_back(Tokens { count: grant.tokens, requested, expires });
             } else if gate.tokens.is_empty() && !gate.was_waiting {
-                // The coordinator has received the report, and the gate wants no other token.
+                // The coordinator has seen the token ID and made any refund, and no task waits.
                 gate.token_id = None;
             }
             gate.permits = grant.permits;

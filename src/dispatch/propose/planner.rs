@@ -57,8 +57,8 @@ impl PlanInput {
         self.cursor = self.cursor.next_occurrence(now_ms);
     }
 
-    /// Compiles the timetable (see [`Calendar::compile`]). Returns `None` while this node lacks the
-    /// calendar data that the timetable needs.
+    /// Returns the compiled timetable and, if it depends on the calendar, the calendar revision
+    /// that was used. Returns `None` while this node lacks the calendar data that it needs.
     pub fn compile(&self, calendar: &Calendar) -> Option<(CompiledTimetable, Option<u64>)> {
         let compiled = calendar.compile(self.namespace, &self.stored_timetable);
         let (compiled, revision) = compiled
@@ -187,15 +187,13 @@ impl Walk<'_> {
             }
             NextDue::After(after_ms) => self.next_after(after_ms)?,
         };
+        // A backfill exists to deliver past due times, so no rule may skip them.
         if stored.backfills.is_some() {
             return Ok(first);
         }
         if self.start_ms(first) <= cursor.resumed_ms {
-            first = self.apply_rule(
-                first,
-                self.started_by(first, cursor.resumed_ms),
-                SkipRule::PAUSED,
-            )?;
+            let until_ms = self.started_by(first, cursor.resumed_ms);
+            first = self.apply_rule(first, until_ms, SkipRule::PAUSED)?;
         }
         if let Some((_, free_ms)) = cursor.busy_at(self.start_ms(first)) {
             let policy = match timetable.overlap {
@@ -214,6 +212,16 @@ impl Walk<'_> {
                 return Ok(first);
             }
         }
+        self.apply_missed_rule(first, now_ms)
+    }
+
+    /// Skips missed due times as the timetable's policy requires. Returns the next one to deliver.
+    fn apply_missed_rule(
+        &mut self,
+        first: InstantMs,
+        now_ms: InstantMs,
+    ) -> Result<InstantMs, Stop> {
+        let timetable = &self.input.stored_timetable.own.timetable;
         if first >= now_ms {
             return Ok(first);
         }
@@ -227,11 +235,9 @@ impl Walk<'_> {
         // all past due times. Otherwise `Once` would deliver twice: once for the missed due times,
         // and again for the latest due time.
         let keeps_within_grace = timetable.grace_ms.is_some() || timetable.missed == Missed::Skip;
-        self.apply_rule(
-            first,
-            if keeps_within_grace { on_time_from_ms - 1 } else { self.started_by(first, now_ms) },
-            rule,
-        )
+        let until_ms =
+            if keeps_within_grace { on_time_from_ms - 1 } else { self.started_by(first, now_ms) };
+        self.apply_rule(first, until_ms, rule)
     }
 
     fn next_after(&self, after_ms: InstantMs) -> Result<InstantMs, Stop> {
@@ -263,36 +269,63 @@ impl Walk<'_> {
         until_ms
     }
 
-    /// Skips the due times from `first` through `until_ms`, except the latest `keep` of them.
+    /// Skips the due times from `first` through `until_ms`, except the latest `rule.keep` of them.
     /// Returns the first due time that is not skipped.
     fn apply_rule(
         &mut self,
         first: InstantMs,
-        mut until_ms: InstantMs,
-        SkipRule { keep, ended, reason }: SkipRule,
+        until_ms: InstantMs,
+        rule: SkipRule,
     ) -> Result<InstantMs, Stop> {
-        if keep > 0 && self.remaining <= u64::from(keep) {
-            return Ok(first);
+        match self.skipped_range_end(first, until_ms, rule.keep) {
+            Some(end_ms) => self.skip(first, end_ms, rule),
+            None => Ok(first),
+        }
+    }
+
+    /// How far to skip from `first`, so that the latest `keep` due times up to `until_ms` are left.
+    /// `None` if nothing is to be skipped.
+    fn skipped_range_end(
+        &self,
+        first: InstantMs,
+        until_ms: InstantMs,
+        keep: u32,
+    ) -> Option<InstantMs> {
+        let keeps_all_remaining = keep > 0 && self.remaining <= u64::from(keep);
+        if keeps_all_remaining {
+            return None;
         }
         // `first` is counted separately, because it remains an occurrence even if a calendar change
-        // has since removed it from the timetable.
+        // has since removed it from the timetable. Counting stops early, at `reached_ms`, if it
+        // uses up its work budget.
         let after_first = self.compiled.count(first, until_ms);
-        if after_first.count + 1 >= self.remaining {
-            until_ms = self.last_allowed(first, after_first.reached_ms);
+        let timetable_ends_in_range = after_first.count + 1 >= self.remaining;
+        let end_ms = if timetable_ends_in_range {
+            self.last_allowed(first, after_first.reached_ms)
+        } else {
+            until_ms
+        };
+        if keep == 0 {
+            return Some(end_ms);
         }
-        let keeps_all = after_first.reached_ms == until_ms && after_first.count < u64::from(keep);
-        if keeps_all {
-            return Ok(first);
+        let keeps_whole_range =
+            after_first.reached_ms == end_ms && after_first.count < u64::from(keep);
+        if keeps_whole_range {
+            return None;
         }
-        if keep > 0 {
-            let kept = self.compiled.latest(first, until_ms, keep as usize);
-            // With many exclusions, the search can give up before it finds all the due times to
-            // keep. Skip nothing in that case: an extra delivery is better than a lost one.
-            let Some(kept_ms) = kept.first().filter(|_| kept.len() == keep as usize) else {
-                return Ok(first);
-            };
-            until_ms = kept_ms - 1;
-        }
+        let kept = self.compiled.latest(first, end_ms, keep as usize);
+        // With many exclusions, the search can give up before it finds all the due times to keep.
+        // Skip nothing in that case: an extra delivery is better than a lost one.
+        (kept.len() == keep as usize).then(|| kept[0] - 1)
+    }
+
+    /// Records all due times from `first` through `until_ms` as skipped, and returns the next one.
+    fn skip(
+        &mut self,
+        first: InstantMs,
+        until_ms: InstantMs,
+        SkipRule { ended, reason, .. }: SkipRule,
+    ) -> Result<InstantMs, Stop> {
         let after_first = self.compiled.count(first, until_ms);
         let count = (after_first.count + 1).min(self.remaining);
         let last_ms = self.compiled.latest(first, after_first.reached_ms, 1).pop().unwrap_or(0);

@@ -2,6 +2,16 @@
 //! checks that no delivery contradicts a reply to a client, for example by sending a task after its
 //! cancellation succeeded.
 //!
+//! Terms, from [`crate::leader_state`]:
+//!
+//! - The *driver* takes due timers from the timing wheel and passes their tasks to the dispatcher.
+//! - A *hold* keeps a task from being dispatched, from the proposal of a command that changes the
+//!   task until the reply.
+//! - Such a command carries a *dispatch status*: whether the leader has dispatched the task's
+//!   current attempt. The state machine uses it to decide whether the command is too late.
+//! - The *watermark* is a replicated time. Only tasks due up to it may be dispatched, so a new
+//!   leader knows which attempts its predecessors may have sent.
+//!
 //! These components are real and run on an in-memory store, which checks that write-once keys are
 //! never overwritten: `LeaderState`, `BatchBuilder`, `boomerang_shard::apply`, the dispatcher's
 //! [`pipeline`](crate::pipeline), the window scan ([`WindowLoader`]), and the origins with their
@@ -79,6 +89,8 @@ use crate::{DispatchSettings, retention};
 
 /// `None` if the task does not exist.
 type StoredTask = Option<(TaskRow, CursorRow)>;
+/// (occurrence, attempt). A task's later attempts compare as greater.
+type AttemptId = (u64, u32);
 
 const RUNS: u64 = 500;
 const EVENTS: usize = 400;
@@ -158,16 +170,40 @@ impl CallbackTransport for FakeReceivers {
 struct TaskModel {
     recurring: bool,
     overlap: bool,
-    /// (occurrence, attempt, task version). The version is 0 for child tasks.
-    delivered: Vec<(u64, u32, u64)>,
-    /// (term, occurrence, attempt).
-    delivered_in: BTreeSet<(u64, u64, u32)>,
+    delivered: Vec<Delivered>,
+    /// Each delivered attempt, with the term in which it was dispatched.
+    delivered_in: BTreeSet<(u64, AttemptId)>,
     last_fence: Option<Fence>,
+    /// Set once the task has been cancelled or replaced.
     ended: Option<DeliveryLimit>,
+    /// No older version of the task may be dispatched.
     version_min: u64,
+    /// The task may not be dispatched before this time.
     due_min_ms: InstantMs,
-    /// `Some` while paused, with the (occurrence, attempt) that may still be in flight, if any.
-    paused: Option<Option<(u64, u32)>>,
+    paused: Option<Paused>,
+}
+
+impl TaskModel {
+    fn find_delivery(&self, is_wanted: impl Fn(AttemptId) -> bool) -> Option<Delivered> {
+        self.delivered.iter().copied().find(|delivered| is_wanted(delivered.attempt_id))
+    }
+
+    fn delivery_of(&self, attempt_id: AttemptId) -> Option<Delivered> {
+        self.find_delivery(|delivered| delivered == attempt_id)
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+struct Delivered {
+    attempt_id: AttemptId,
+    /// The task's version, or 0 for a child task.
+    version: u64,
+}
+
+#[derive(Clone, Copy)]
+struct Paused {
+    /// The only attempt that may still be sent: the one that the pause reply named, if any.
+    in_flight: Option<AttemptId>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -401,7 +437,7 @@ impl<'r> Simulation<'r> {
             }
             50..58 => self.deliver_replies(),
             58..74 => self.dispatch(),
-            74..78 => self.fail_some(),
+            74..78 => self.run_failure_dispatcher(),
             78..83 => self.settle_one(),
             83..86 => {
                 let n = self.rng.random_range(0..ORIGINS.len());
@@ -747,10 +783,8 @@ impl<'r> Simulation<'r> {
                         .get_mut(&task_id.expect("the replaced schedule has a task"))
                         .unwrap();
                     let (_, cursor) = before.expect("the replaced task existed");
-                    let in_flight = model
-                        .delivered
-                        .iter()
-                        .find(|(o, a, _)| (*o, *a) >= (cursor.occurrence, cursor.attempt));
+                    let in_flight =
+                        model.find_delivery(|delivered| delivered >= current_attempt(&cursor));
                     // If occurrences may overlap, child tasks deliver them, and this request does
                     // not affect those.
                     if !model.overlap {
@@ -773,7 +807,7 @@ impl<'r> Simulation<'r> {
                     overlap: recurrence.is_some_and(|recurrence| recurrence.overlap),
                     version_min: 1,
                     due_min_ms: if *due_ms == NEVER { 0 } else { *due_ms },
-                    paused: (*due_ms == NEVER).then_some(None),
+                    paused: (*due_ms == NEVER).then_some(Paused { in_flight: None }),
                     ..TaskModel::default()
                 };
                 assert!(self.tasks.insert(*id, model).is_none());
@@ -802,10 +836,8 @@ impl<'r> Simulation<'r> {
                 }
                 coverage.triggered += 1;
                 let model = self.tasks.get_mut(id).unwrap();
-                let is_current =
-                    |(o, a, _): &&(u64, u32, u64)| (*o, *a) == (cursor.occurrence, cursor.attempt);
                 assert_eq!(
-                    model.delivered.iter().find(is_current),
+                    model.delivery_of(current_attempt(&cursor)),
                     None,
                     "a trigger should not succeed after the attempt was dispatched"
                 );
@@ -837,9 +869,8 @@ impl<'r> Simulation<'r> {
             Reply::Cancelled => {
                 coverage.cancelled += u64::from(caller_waiting);
                 let (_, cursor) = before.expect("the cancelled task existed");
-                let is_unsettled =
-                    |(occurrence, _, _): &&(u64, u32, u64)| *occurrence >= cursor.occurrence;
-                let in_flight = model.delivered.iter().find(is_unsettled);
+                let in_flight =
+                    model.find_delivery(|(occurrence, _)| occurrence >= cursor.occurrence);
                 assert_eq!(
                     in_flight, None,
                     "cancelling {} should not succeed after it was delivered",
@@ -854,8 +885,7 @@ impl<'r> Simulation<'r> {
             Reply::TooLate { occurrence, attempt } => {
                 coverage.cancel_too_late += u64::from(caller_waiting);
                 let last_allowed = (*occurrence, *attempt);
-                let later_delivery =
-                    model.delivered.iter().find(|(o, a, _)| (*o, *a) > last_allowed);
+                let later_delivery = model.find_delivery(|delivered| delivered > last_allowed);
                 assert_eq!(
                     later_delivery, None,
                     "a too-late reply for {last_allowed:?} should name the last attempt"
@@ -884,10 +914,8 @@ impl<'r> Simulation<'r> {
                 let (row, cursor) = before.unwrap();
                 assert_eq!(*version, row.version + 1);
                 assert!(edit.version.is_none_or(|expected| expected == row.version));
-                let is_current =
-                    |(o, a, _): &&(u64, u32, u64)| (*o, *a) == (cursor.occurrence, cursor.attempt);
                 if !model.overlap {
-                    let earlier_delivery = model.delivered.iter().find(is_current);
+                    let earlier_delivery = model.delivery_of(current_attempt(&cursor));
                     assert_eq!(
                         earlier_delivery, None,
                         "the edit to version {version} should not succeed after dispatch"
@@ -926,16 +954,15 @@ impl<'r> Simulation<'r> {
                 coverage.paused_maybe_in_flight += u64::from(in_flight.is_some());
                 let model = self.tasks.get_mut(&pause.id).unwrap();
                 let (_, cursor) = before.unwrap();
-                let cursor = (cursor.occurrence, cursor.attempt);
+                let current = current_attempt(&cursor);
                 // If occurrences may overlap, child tasks deliver them, and this request does not
                 // affect those.
-                let is_in_flight =
-                    !model.overlap && model.delivered.iter().any(|(o, a, _)| (*o, *a) == cursor);
+                let is_in_flight = !model.overlap && model.delivery_of(current).is_some();
                 assert!(
                     !is_in_flight || in_flight.is_some(),
-                    "{cursor:?} was delivered, but the pause reply does not report it"
+                    "{current:?} was delivered, but the pause reply does not report it"
                 );
-                model.paused = Some(*in_flight);
+                model.paused = Some(Paused { in_flight: *in_flight });
             }
             Reply::Resumed { .. } => {
                 coverage.resumed += 1;
@@ -1067,8 +1094,8 @@ impl<'r> Simulation<'r> {
         dispatcher.requeue_all(&mut messages);
     }
 
-    /// Models `dispatcher::fail_unsent`.
-    fn fail_some(&mut self) {
+    /// Models `dispatcher::fail_unsent`: runs some actions of a random failure dispatcher.
+    fn run_failure_dispatcher(&mut self) {
         if self.failure_dispatchers.is_empty() {
             return;
         }
@@ -1192,7 +1219,7 @@ impl<'r> Simulation<'r> {
                 "{delivered_id} was dispatched at {now_ms}, before its due time {}",
                 model.due_min_ms
             );
-            if let Some(allowed) = model.paused {
+            if let Some(Paused { in_flight: allowed }) = model.paused {
                 assert_eq!(
                     Some(attempt_id),
                     allowed,
@@ -1200,19 +1227,15 @@ impl<'r> Simulation<'r> {
                 );
             }
         }
-        self.coverage.redeliveries +=
-            u64::from(model.delivered.iter().any(|(o, a, _)| (*o, *a) == attempt_id));
-        let is_first = model.delivered_in.insert((self.term, attempt_id.0, attempt_id.1));
+        self.coverage.redeliveries += u64::from(model.delivery_of(attempt_id).is_some());
+        let is_first = model.delivered_in.insert((self.term, attempt_id));
         assert!(
             is_first || self.forgot_in_flight,
             "{delivered_id} {attempt_id:?} was dispatched twice in term {}",
             self.term
         );
-        model.delivered.push((
-            attempt_id.0,
-            attempt_id.1,
-            if is_client_task { task.version } else { 0 },
-        ));
+        let version = if is_client_task { task.version } else { 0 };
+        model.delivered.push(Delivered { attempt_id, version });
         self.in_flight.push(InFlight { term: self.term, outgoing });
     }
 
@@ -1502,7 +1525,7 @@ impl<'r> Simulation<'r> {
                 self.load_window();
                 while self.is_busy() {
                     self.dispatch();
-                    self.fail_some();
+                    self.run_failure_dispatcher();
                 }
                 while !self.in_flight.is_empty() {
                     self.settle_one();
@@ -1585,6 +1608,10 @@ fn new_builder(
         0,
         SmallRng::seed_from_u64(rng.random()),
     )
+}
+
+fn current_attempt(cursor: &CursorRow) -> AttemptId {
+    (cursor.occurrence, cursor.attempt)
 }
 
 fn dispatch_status_of(request: &Request) -> Option<DispatchStatus> {

@@ -2,6 +2,10 @@
 //!
 //! A peer may send a whole flow-control window before any handler reads it. Reserving that much for
 //! every connection would leave room for few, so [`Backlog`] charges what has actually arrived.
+//!
+//! hyper does not report that amount, so it is estimated from both ends: [`Backlog::receive`] adds
+//! the bytes and DATA frames that are read from the socket, and [`TrackedBody`] subtracts those
+//! that a handler reads.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -24,6 +28,7 @@ const HTTP2_BYTES: usize = 16 * 1024;
 /// their entries.
 const FRAME_ENTRY_BYTES: usize = 256;
 const STREAM_ENTRY_BYTES: usize = 1024;
+/// The fixed text that a client sends before its first frame.
 const PREFACE_BYTES: usize = 24;
 /// The part of a frame header after its length and type.
 const HEADER_REST_BYTES: usize = 5;
@@ -45,6 +50,7 @@ impl FrameCounter {
             input = rest;
             self.skip = 0;
             self.header.push(*byte);
+            // A frame header starts with a 24-bit length and a type.
             if let [high, middle, low, kind] = self.header[..] {
                 let length = u32::from_be_bytes([0, high, middle, low]) as usize;
                 frames += usize::from(kind == DATA_FRAME && length > 0);
@@ -62,13 +68,17 @@ pub(super) struct Backlog {
     charge: ConnectionCharge,
     /// `None` once the connection is known to use HTTP/1.1, whose buffer has a small limit.
     counter: Option<FrameCounter>,
-    /// The unread DATA frames. Those of a dropped body count until no body is open.
-    frames: usize,
-    /// All unconsumed input since `frames` was zero, because a frame keeps its read buffer.
-    bytes: usize,
+    /// Non-empty DATA frames that no handler has read. A body that is dropped early does not report
+    /// its remaining frames, so this is reset whenever the last open body is dropped.
+    unread_frames: usize,
+    /// All unconsumed input since `unread_frames` was zero. Other frames count too, because an
+    /// unread frame keeps the whole buffer that it was read into.
+    buffered_bytes: usize,
+    /// The number of [`TrackedBody`] values.
     open_bodies: usize,
-    /// Has a reference for each open stream.
+    /// Counts the open streams: each holds a clone.
     streams: Arc<()>,
+    /// The highest counts so far, which determine the sizes of h2's tables.
     frames_peak: usize,
     streams_peak: usize,
 }
@@ -78,8 +88,8 @@ impl Backlog {
         Self {
             charge,
             counter: Some(FrameCounter { skip: PREFACE_BYTES, header: Vec::new() }),
-            frames: 0,
-            bytes: 0,
+            unread_frames: 0,
+            buffered_bytes: 0,
             open_bodies: 0,
             streams: Arc::default(),
             frames_peak: 0,
@@ -87,7 +97,8 @@ impl Backlog {
         }
     }
 
-    /// Returns the request, and a value to keep until its response is complete.
+    /// Makes the request's body report what is read from it. Also returns a guard that counts the
+    /// stream as open, which must be kept until the response is complete.
     pub fn track(
         shared: &Arc<Mutex<Self>>,
         request: Request<Incoming>,
@@ -112,20 +123,20 @@ impl Backlog {
     /// Call this with everything that is read from the socket.
     pub fn receive(&mut self, input: &[u8]) {
         let Some(counter) = &mut self.counter else { return };
-        self.frames += counter.count(input);
-        self.frames_peak = self.frames_peak.max(self.frames);
-        self.bytes += input.len();
+        self.unread_frames += counter.count(input);
+        self.frames_peak = self.frames_peak.max(self.unread_frames);
+        self.buffered_bytes += input.len();
         self.update_charge();
     }
 
     fn update_charge(&mut self) {
-        if self.frames == 0 {
-            self.bytes = 0;
+        if self.unread_frames == 0 {
+            self.buffered_bytes = 0;
         }
         let window = WINDOW_BYTES as usize;
         let tables = (self.frames_peak * FRAME_ENTRY_BYTES).min(2 * window)
             + self.streams_peak * STREAM_ENTRY_BYTES;
-        self.charge.resize(HTTP2_BYTES + tables + self.bytes.min(window));
+        self.charge.resize(HTTP2_BYTES + tables + self.buffered_bytes.min(window));
     }
 }
 
@@ -140,7 +151,7 @@ impl Drop for TrackedBody {
         let mut backlog = self.backlog.lock();
         backlog.open_bodies -= 1;
         if backlog.open_bodies == 0 {
-            backlog.frames = 0;
+            backlog.unread_frames = 0;
             backlog.update_charge();
         }
     }
@@ -158,8 +169,8 @@ impl HttpBody for TrackedBody {
         let length = frame.as_ref().and_then(Frame::data_ref).map_or(0, Bytes::len);
         if length > 0 {
             let mut backlog = self.backlog.lock();
-            backlog.frames = backlog.frames.saturating_sub(1);
-            backlog.bytes = backlog.bytes.saturating_sub(length);
+            backlog.unread_frames = backlog.unread_frames.saturating_sub(1);
+            backlog.buffered_bytes = backlog.buffered_bytes.saturating_sub(length);
             backlog.update_charge();
         }
         Poll::Ready(frame.map(Ok))

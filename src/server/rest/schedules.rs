@@ -1,4 +1,7 @@
-//! Endpoints that take a schedule or a destination, or that need more than their JSON to respond.
+//! Endpoints that put, get and trigger a schedule, and that put and test a destination.
+//!
+//! These have their own handlers because they do more than convert JSON to and from protobuf: they
+//! choose a status code, use a header, or correct the field name in an error.
 
 use axum::http::HeaderMap;
 use axum::http::header::ETAG;
@@ -43,10 +46,12 @@ async fn put_schedule(
     Path(name): Path<String>,
     Json(schedule): Json<NewSchedule>,
 ) -> Result<Response, Failure> {
-    // The protobuf request has a schedule's workflow as its callback.
-    let target = if schedule.workflow.is_some() { "workflow.name" } else { "callback" };
+    // The protobuf request carries a workflow in `callback`, so the service's errors name that
+    // field. They must name the field that the caller sent.
+    let sent_field = if schedule.workflow.is_some() { "workflow.name" } else { "callback" };
     let response = caller.call(schedule.into_message(name)?).await;
-    let result = ScheduleStored::from(response.map_err(|error| error.rename("callback", target))?);
+    let result =
+        ScheduleStored::from(response.map_err(|error| error.rename("callback", sent_field))?);
     Ok(stored(result.change == ScheduleChange::Created, &result))
 }
 

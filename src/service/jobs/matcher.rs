@@ -7,11 +7,13 @@
 //! its in-memory state may be stale. The next poll starts a new matcher, which reloads the state
 //! from the store.
 //!
-//! A poll's `slots` field is the number of jobs that it asks for. A poll with zero slots is a
-//! *peek*: it claims nothing, and returns when a job is available for its worker. Waking every peek
-//! for one job would be wasteful. Waking only one is not enough, because that peek's worker may no
-//! longer be waiting. So the matcher first wakes one peek. If jobs are still unclaimed after a
-//! short delay, it wakes two, then four, and so on.
+//! A poll's *offer* names its worker, with that worker's resources and handlers. Its *reports* are
+//! those on the worker's previous jobs, and are proposed with the claim (see [`held_reports`]).
+//!
+//! A poll that asks for zero jobs is a *peek*: it claims nothing, and returns when a job is
+//! available for its worker. Waking every peek for one job would be wasteful. Waking only one is
+//! not enough, because that peek's worker may no longer be waiting. So the matcher first wakes one
+//! peek. If jobs are still unclaimed after a short delay, it wakes two, then four, and so on.
 //!
 //! Every poll that arrives or times out starts a round. With thousands of idle workers, such a
 //! round must not examine the other waiting polls (see [`WaitingPolls::first_unchecked`]).
@@ -113,7 +115,7 @@ pub(super) struct Poll {
     /// See [`ClaimJobs::lease_ms_max`].
     lease_ms_max: Option<u64>,
     /// Maximum number of jobs to claim. 0 for a peek.
-    slots: usize,
+    jobs_max: usize,
     /// The worker's reports, to be proposed with the claim.
     reports: Option<Arc<HeldReports>>,
     received_at: Instant,
@@ -121,8 +123,14 @@ pub(super) struct Poll {
     responder: oneshot::Sender<Result<PartitionResponse, Problem>>,
 }
 
-/// Whether a poll is a peek, and its number. Polls are numbered in the order of their arrival.
-type PollKey = (bool, u64);
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum PollKind {
+    Claim,
+    Peek,
+}
+
+/// A poll's kind and number. Polls are numbered in the order of their arrival.
+type PollKey = (PollKind, u64);
 
 /// The polls that are waiting for a job.
 #[derive(Default)]
@@ -131,13 +139,14 @@ struct WaitingPolls {
     /// One entry per poll.
     by_deadline: BTreeSet<(Instant, PollKey)>,
     next_number: u64,
-    /// No ready job matches the polls with a lower number. Reset to 0 when that may have changed.
+    /// No ready job matches the polls with a lower number.
     first_unchecked: u64,
 }
 
 impl WaitingPolls {
     fn push(&mut self, poll: Poll) {
-        let key = (poll.slots == 0, self.next_number);
+        let kind = if poll.jobs_max == 0 { PollKind::Peek } else { PollKind::Claim };
+        let key = (kind, self.next_number);
         self.next_number += 1;
         self.by_deadline.insert((poll.deadline, key));
         self.by_key.insert(key, poll);
@@ -173,9 +182,19 @@ impl WaitingPolls {
         }
     }
 
-    /// The peeks, or else the other polls, that a ready job may match. Oldest first.
-    fn unchecked(&mut self, peeks: bool) -> RangeMut<'_, PollKey, Poll> {
-        self.by_key.range_mut((peeks, self.first_unchecked)..(peeks, u64::MAX))
+    /// The polls of this kind that a ready job may match. Oldest first.
+    fn unchecked(&mut self, kind: PollKind) -> RangeMut<'_, PollKey, Poll> {
+        self.by_key.range_mut((kind, self.first_unchecked)..(kind, u64::MAX))
+    }
+
+    /// Lets later rounds skip the polls that are waiting now, because no ready job matches them.
+    fn mark_all_checked(&mut self) {
+        self.first_unchecked = self.next_number;
+    }
+
+    /// Call this after any change that could make a job match a waiting poll.
+    fn mark_all_unchecked(&mut self) {
+        self.first_unchecked = 0;
     }
 }
 
@@ -242,7 +261,7 @@ pub(crate) async fn claim(
         request_id: claim_id(&request.request_id, queue.partition(number)),
         offer,
         lease_ms_max: Some(request.lease_ms_max).filter(|lease_ms| *lease_ms > 0),
-        slots: request.slots as usize,
+        jobs_max: request.slots as usize,
         reports: held_reports::current(),
         received_at,
         deadline,
@@ -290,7 +309,7 @@ pub(crate) async fn close_claim(
         Reason::Undelivered => CloseReason::Undelivered,
     };
     let reply = context.close_claim(session.caller.owner, request_id, reason).await?;
-    context.respond(reply, 0)
+    context.build_response(reply, 0)
 }
 
 /// The ID of a poll's claim in one partition. It includes the partition, because several partitions
@@ -325,8 +344,9 @@ async fn serve(
     let group = context.group;
     let started = Instant::now();
     node.check_still_owned(group, context.partition.slot)?;
-    let mut changes = context.tracker.registry_changes(context.partition.namespace);
-    changes.mark_changed();
+    let mut settings_changes = context.tracker.registry_changes(context.partition.namespace);
+    // Read the settings again before the first round, in case they changed before this point.
+    settings_changes.mark_changed();
     // Random, so that matchers that each serve only one turn still reach all lanes.
     let first_turn = match random::new_rng().random() {
         true => Key::lane(group, context.partition, random::new_rng().random()).into(),
@@ -353,9 +373,9 @@ async fn serve(
     while last_poll.elapsed() < IDLE_TIMEOUT {
         tokio::select! {
             biased;
-            _ = changes.changed() => matcher.read_settings()?,
+            _ = settings_changes.changed() => matcher.read_settings()?,
             _ = messages.recv_many(&mut inbox, usize::MAX) => {}
-            () = tokio::time::sleep_until(matcher.next_round()) => {}
+            () = tokio::time::sleep_until(matcher.next_round_at()) => {}
         }
         // A round must know every applied change, or a job could overtake an earlier one.
         inbox.extend(std::iter::from_fn(|| messages.try_recv().ok()));
@@ -363,13 +383,13 @@ async fn serve(
             match message {
                 Message::Update(update) => {
                     matcher.ready.apply_update(update, &matcher.context)?;
-                    matcher.polls.first_unchecked = 0;
+                    matcher.polls.mark_all_unchecked();
                 }
                 Message::Poll(poll) => {
                     last_poll = poll.received_at;
                     matcher.polls.push(*poll);
                 }
-                Message::Wake => matcher.polls.first_unchecked = 0,
+                Message::Wake => matcher.polls.mark_all_unchecked(),
             }
         }
         if messages.is_closed() || !node.router.may_serve(group, Access::Read) {
@@ -383,7 +403,7 @@ async fn serve(
             if available_bytes < MATCHER_BYTES && messages.is_empty() {
                 break;
             }
-        } else if !changes.has_changed().unwrap_or(false) {
+        } else if !settings_changes.has_changed().unwrap_or(false) {
             matcher.run_round().await?;
         }
     }
@@ -409,7 +429,7 @@ impl Matcher {
         let now_ms = self.context.node.clock.now_ms();
         self.ready = ReadyJobs::default();
         self.ready.next_delayed_ms = self.context.next_delayed_ms(now_ms)?;
-        self.polls.first_unchecked = 0;
+        self.polls.mark_all_unchecked();
         let PartitionContext { group, partition, .. } = self.context;
         let lanes = table::Lane::range(group).partition(partition);
         let delayed = table::DelayedJob::range(group).partition(partition).below(now_ms + 1);
@@ -471,19 +491,19 @@ impl Matcher {
     fn read_settings(&mut self) -> Result<(), Problem> {
         let PartitionContext { node, queue, .. } = &mut self.context;
         *queue = Queue::existing(node, queue.namespace, &queue.name)?;
-        self.polls.first_unchecked = 0;
+        self.polls.mark_all_unchecked();
         Ok(())
     }
 
     /// Why the partition's limits allow no claim now, if they do not.
-    fn block(&self) -> Option<Block> {
+    fn blocking_limit(&self) -> Option<Block> {
         self.context.partition_limits().block(&self.usage, self.now_ms)
     }
 
     fn may_claim(&self) -> bool {
         self.ready.has_ready_jobs()
             && !self.is_shard_paused
-            && self.block().is_none()
+            && self.blocking_limit().is_none()
             && !self.context.node.suspensions().contains(self.context.partition.namespace)
     }
 
@@ -491,19 +511,21 @@ impl Matcher {
         self.peeks_to_wake > 1
     }
 
-    fn next_round(&self) -> Instant {
+    fn next_round_at(&self) -> Instant {
         let now = Instant::now();
         let Some(&(first_deadline, _)) = self.polls.by_deadline.first() else {
             return now + ROUND_INTERVAL_MAX;
         };
-        let unblocked_ms = self.block().and_then(Block::until_ms).unwrap_or(InstantMs::MAX);
+        let unblocked_ms =
+            self.blocking_limit().and_then(Block::until_ms).unwrap_or(InstantMs::MAX);
         let wake_ms = self.ready.next_wake_ms().min(unblocked_ms);
         let wake_at = now + self.context.node.clock.until(wake_ms).min(ROUND_INTERVAL_MAX);
         let wake_peeks_at = if self.is_waking_peeks() { self.next_peeks_at } else { wake_at };
         first_deadline.min(self.next_full_round).min(wake_at).min(wake_peeks_at)
     }
 
-    async fn run_round(&mut self) -> Result<(), Problem> {
+    /// Brings the ready jobs, the polls and the usage up to date, and sets `now_ms`.
+    fn prepare_round(&mut self) -> Result<(), Problem> {
         if self.is_shard_paused {
             self.is_shard_paused = self.context.node.is_shard_paused(self.context.group)?;
         }
@@ -517,9 +539,9 @@ impl Matcher {
         if self.next_full_round <= now {
             self.next_full_round = now + ROUND_INTERVAL_MAX;
             self.polls.remove_abandoned();
-            self.polls.first_unchecked = 0;
+            self.polls.mark_all_unchecked();
         } else if self.ready.next_wake_ms() <= now_ms {
-            self.polls.first_unchecked = 0;
+            self.polls.mark_all_unchecked();
         }
         if self.ready.next_delayed_ms <= now_ms {
             self.add_delayed()?;
@@ -530,6 +552,11 @@ impl Matcher {
             let row = Key::partition(group, partition).read(&node.store)?;
             self.usage = row.map(|row| row.usage()).unwrap_or_default();
         }
+        Ok(())
+    }
+
+    async fn run_round(&mut self) -> Result<(), Problem> {
+        self.prepare_round()?;
         let responses = self.context.node.budgets.responses.clone();
         let holder = memory_holder(self.context.partition);
         let available = responses.available(holder);
@@ -544,13 +571,15 @@ impl Matcher {
         if assignments.is_empty() {
             return Ok(());
         }
-        let _inputs = responses.charge(holder, round_bytes - self.round_bytes_left as usize);
+        let claimed_bytes = round_bytes - self.round_bytes_left as usize;
+        let _responses_permit = responses.charge(holder, claimed_bytes);
         let claims = assignments.into_iter().map(|(poll, jobs)| {
             let reserved = self.ready.is_reserved(&poll.offer.worker);
             self.context.claim(poll, jobs, reserved)
         });
         let outcomes = join_all(claims).await;
-        let round_ms = self.context.node.clock.now_ms().saturating_sub(now_ms).min(ROUND_MS_MAX);
+        let round_ms =
+            self.context.node.clock.now_ms().saturating_sub(self.now_ms).min(ROUND_MS_MAX);
         // Track the recent peak, which decays by a quarter in each round.
         self.context.round_ms = round_ms.max(self.context.round_ms * 3 / 4);
         outcomes.into_iter().collect()
@@ -566,7 +595,7 @@ impl Matcher {
         // for the others.
         let mut unmatched_offers = HashSet::new();
         let mut chosen = Vec::new();
-        for (key, poll) in polls.unchecked(false) {
+        for (key, poll) in polls.unchecked(PollKind::Claim) {
             if !self.may_claim() {
                 break;
             }
@@ -578,16 +607,7 @@ impl Matcher {
         let mut assignments: Vec<_> =
             chosen.into_iter().filter_map(|(key, jobs)| Some((polls.remove(key)?, jobs))).collect();
         self.wake_peeks(&mut polls, now, &mut unmatched_offers)?;
-        if let Some(worker) = self.ready.reserved_worker() {
-            for peeks in [false, true] {
-                let reserved =
-                    polls.unchecked(peeks).filter(|(_, poll)| poll.offer.worker == *worker);
-                let keys: Vec<PollKey> = reserved.map(|(key, _)| *key).collect();
-                for key in keys {
-                    polls.shorten(key, now + RESERVED_WAIT);
-                }
-            }
-        }
+        self.shorten_reserved_polls(&mut polls, now);
         while let Some(mut poll) = polls.pop_expired(now) {
             let jobs = self.jobs_after_reports(&mut poll, &polls)?;
             if !jobs.is_empty() {
@@ -598,9 +618,25 @@ impl Matcher {
             let _ = poll.responder.send(Ok(PartitionResponse { reserved, ..Default::default() }));
         }
         let matches_none = self.may_claim() && assignments.is_empty() && !self.is_waking_peeks();
-        polls.first_unchecked = if matches_none { polls.next_number } else { 0 };
+        if matches_none {
+            polls.mark_all_checked();
+        } else {
+            polls.mark_all_unchecked();
+        }
         self.polls = polls;
         Ok(assignments)
+    }
+
+    /// Limits the polls of a worker that a large job has reserved to [`RESERVED_WAIT`].
+    fn shorten_reserved_polls(&self, polls: &mut WaitingPolls, now: Instant) {
+        let Some(worker) = self.ready.reserved_worker() else { return };
+        for kind in [PollKind::Claim, PollKind::Peek] {
+            let reserved = polls.unchecked(kind).filter(|(_, poll)| poll.offer.worker == *worker);
+            let keys: Vec<PollKey> = reserved.map(|(key, _)| *key).collect();
+            for key in keys {
+                polls.shorten(key, now + RESERVED_WAIT);
+            }
+        }
     }
 
     /// Whether a job is available for `poll`, and its worker is still waiting.
@@ -643,12 +679,13 @@ impl Matcher {
         if workers::state(worker.as_ref()) != worker::State::Active {
             return Ok(jobs);
         }
-        let mut bytes_left = page_bytes(&self.context.node) as u64;
-        while jobs.len() < poll.slots && self.may_claim() {
+        let mut poll_bytes_left = page_bytes(&self.context.node) as u64;
+        while jobs.len() < poll.jobs_max && self.may_claim() {
             let offer = &mut poll.offer;
             let found = self.ready.find(offer, &self.context)?;
+            // The first job may exceed the size limit of a response, or it could never be claimed.
             let Some((head, bytes)) =
-                found.filter(|(_, bytes)| jobs.is_empty() || *bytes <= bytes_left)
+                found.filter(|(_, bytes)| jobs.is_empty() || *bytes <= poll_bytes_left)
             else {
                 break;
             };
@@ -657,7 +694,7 @@ impl Matcher {
             self.ready.take(head, offer, &self.context)?;
             self.context.partition_limits().count_claim(&mut self.usage.rate, self.now_ms);
             self.usage.running += 1;
-            bytes_left = bytes_left.saturating_sub(bytes);
+            poll_bytes_left = poll_bytes_left.saturating_sub(bytes);
             jobs.push(head.0);
         }
         Ok(jobs)
@@ -689,6 +726,7 @@ impl Matcher {
         self.jobs_for(poll, &mut HashSet::new())
     }
 
+    /// Wakes the next batch of peeks for which a job is available, if that batch is due.
     fn wake_peeks(
         &mut self,
         polls: &mut WaitingPolls,
@@ -700,7 +738,7 @@ impl Matcher {
             return Ok(());
         }
         // Wake the newest peeks first, because they are the least likely to have been abandoned.
-        for (key, poll) in polls.unchecked(true).rev() {
+        for (key, poll) in polls.unchecked(PollKind::Peek).rev() {
             if woken.len() == self.peeks_to_wake || !self.may_claim() {
                 break;
             }
@@ -781,12 +819,16 @@ impl PartitionContext {
             request_id: Some(poll.request_id),
         };
         let reply = Box::pin(propose_and_wait(node, *group, JobRequest::Claim(claim)));
-        self.respond(HELD_REPORTS.scope(poll.reports.clone(), reply).await?, waited_ms)
+        self.build_response(HELD_REPORTS.scope(poll.reports.clone(), reply).await?, waited_ms)
     }
 
     /// Builds the leases for a claim's reply. `waited_ms` is how long the request had waited before
     /// the claim was proposed.
-    fn respond(&self, reply: JobReply, waited_ms: u64) -> Result<PartitionResponse, Problem> {
+    fn build_response(
+        &self,
+        reply: JobReply,
+        waited_ms: u64,
+    ) -> Result<PartitionResponse, Problem> {
         let Self { node, group, queue, number, .. } = self;
         let (mut claimed, is_closed) = match reply {
             JobReply::Claimed(claimed) => {

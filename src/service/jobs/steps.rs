@@ -1,6 +1,9 @@
 //! Records and lists the durable steps of a job, and sends signals to it.
 //!
 //! A *call* is a step that starts a child job. The job that records it is the *parent*.
+//!
+//! Every attempt runs the handler from the top, so it may send a step that is already stored. Such
+//! a step is *settled* unless it has failed and is to be retried.
 
 use std::cell::LazyCell;
 use std::sync::Arc;
@@ -54,7 +57,7 @@ pub(crate) async fn record(
     request: RecordJobStepsRequest,
     respond: Respond<RecordJobStepsResponse>,
 ) {
-    let (lease, steps, parent) = match validate_steps(service, &session, request) {
+    let ValidatedSteps { lease, steps, parent } = match validate_steps(service, &session, request) {
         Ok(validated) => validated,
         Err(problem) => return respond(Err(problem)),
     };
@@ -120,12 +123,18 @@ pub(crate) fn response_bytes(request: &RecordJobStepsRequest, _: usize) -> usize
         + STORED_RESULTS_BYTES_MAX
 }
 
-/// Also returns the job, if the request has calls.
+struct ValidatedSteps {
+    lease: Lease,
+    steps: Vec<NewStep>,
+    /// The job, if one of the steps is a call.
+    parent: Option<JobRow>,
+}
+
 fn validate_steps(
     service: &Service,
     session: &Session,
     request: RecordJobStepsRequest,
-) -> Result<(Lease, Vec<NewStep>, Option<JobRow>), Problem> {
+) -> Result<ValidatedSteps, Problem> {
     let node = &service.node;
     let lease = lease(session, &request.job_id, &request.token)?;
     if request.steps.is_empty() {
@@ -137,46 +146,70 @@ fn validate_steps(
         // Otherwise a client that may only work on jobs could run any command on other workers.
         session.caller.check(Permission::Create)?;
     }
-    let mut parent = None;
+    // Most requests need not read the job. It is needed only for a call or for the quota check.
+    let mut job = None;
     if has_calls || service.quotas.has_far_over_quota() {
-        let group = node.group_of(lease.id);
-        let job = Key::job(group, lease.id).read(&node.store)?;
-        node.check_still_owned(group, lease.id.slot())?;
-        // Only the lease's holder may spend the quota of the job's owner.
-        let job = job.filter(|job| {
-            job.owner.namespace == lease.holder.namespace
-                && job.running().is_some_and(|attempt| lease.matches_attempt(attempt))
-        });
-        let job = job.ok_or_else(|| rejection_to_problem(JobRejection::StaleLease, group))?;
-        check_quota(service, job.owner)?;
-        parent = Some((lease.id, job));
+        let row = read_leased_job(node, &lease)?;
+        check_quota(service, row.owner)?;
+        job = Some((lease.id, row));
     }
-    // The arguments of a stored step are ignored, so they need not be valid any longer. If a step
-    // is invalid but already settled, it is turned into a read of the stored step.
-    let stored = LazyCell::new(|| match &parent {
-        Some((_, job)) => Ok(job.steps.clone()),
+    let steps = steps_from_proto(node, session, &lease, job.as_ref(), request.steps)?;
+    let parent = job.filter(|_| has_calls).map(|(_, row)| row);
+    Ok(ValidatedSteps { lease, steps, parent })
+}
+
+/// Fails if the lease is stale: only its holder may spend the quota of the job's owner.
+fn read_leased_job(node: &Node, lease: &Lease) -> Result<JobRow, Problem> {
+    let group = node.group_of(lease.id);
+    let job = Key::job(group, lease.id).read(&node.store)?;
+    node.check_still_owned(group, lease.id.slot())?;
+    let job = job.filter(|job| {
+        job.owner.namespace == lease.holder.namespace
+            && job.running().is_some_and(|attempt| lease.matches_attempt(attempt))
+    });
+    job.ok_or_else(|| rejection_to_problem(JobRejection::StaleLease, group))
+}
+
+/// Converts the steps of a request. `job` is the leased job, if it has been read already.
+///
+/// The arguments of a settled step are ignored, so they need not be valid any longer. If they are
+/// not, the step becomes a read of the stored step.
+fn steps_from_proto(
+    node: &Node,
+    session: &Session,
+    lease: &Lease,
+    job: Option<&(ItemId, JobRow)>,
+    steps: Vec<NewJobStep>,
+) -> Result<Vec<NewStep>, Problem> {
+    // Evaluated only if a step is invalid.
+    let stored_steps = LazyCell::new(|| match job {
+        Some((_, row)) => Ok(row.steps.clone()),
         None => {
-            let job = Key::job(node.group_of(lease.id), lease.id).read(&node.store)?;
-            let job = job.filter(|job| job.owner.namespace == lease.holder.namespace);
-            Ok::<_, Problem>(job.and_then(|job| job.steps))
+            let row = Key::job(node.group_of(lease.id), lease.id).read(&node.store)?;
+            let row = row.filter(|row| row.owner.namespace == lease.holder.namespace);
+            Ok::<_, Problem>(row.and_then(|row| row.steps))
         }
     });
-    let validate = |(index, step): (usize, NewJobStep)| {
-        let read = kind_from_proto(step.kind()).map(|kind| NewStep {
-            name: step.name.clone(),
-            occurrence: step.occurrence.max(1),
-            action: StepAction::Read(kind),
-        });
-        step_from_proto(node, session, parent.as_ref(), step).or_else(|problem| {
-            let stored = stored.as_ref().map_err(Problem::clone)?.as_deref();
-            let read = read.filter(|read| stored.is_some_and(|steps| read.is_settled_in(steps)));
-            read.ok_or_else(|| problem.within(&format!("steps[{index}]")))
-        })
-    };
-    let steps: Vec<NewStep> =
-        request.steps.into_iter().enumerate().map(validate).collect::<Result<_, _>>()?;
-    drop(stored);
-    Ok((lease, steps, parent.filter(|_| has_calls).map(|(_, job)| job)))
+    let mut converted = Vec::with_capacity(steps.len());
+    for (index, step) in steps.into_iter().enumerate() {
+        let read = as_read(&step);
+        let step = step_from_proto(node, session, job, step).or_else(|problem| {
+            let stored = stored_steps.as_ref().map_err(Problem::clone)?.as_deref();
+            let settled = read.filter(|read| stored.is_some_and(|steps| read.is_settled_in(steps)));
+            settled.ok_or_else(|| problem.within(&format!("steps[{index}]")))
+        })?;
+        converted.push(step);
+    }
+    Ok(converted)
+}
+
+/// A step that only returns what is stored for `step`. `None` if `step` has no kind.
+fn as_read(step: &NewJobStep) -> Option<NewStep> {
+    kind_from_proto(step.kind()).map(|kind| NewStep {
+        name: step.name.clone(),
+        occurrence: step.occurrence.max(1),
+        action: StepAction::Read(kind),
+    })
 }
 
 /// Accepts steps and signals until the usage is twice the quota, because a job may need them to

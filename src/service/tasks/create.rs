@@ -240,18 +240,10 @@ pub(super) async fn propose_task(
     // origin.
     let may_be_duplicate =
         is_deduplicated(task) || route.as_ref().is_ok_and(|route| route.sequence.is_some());
-    let (task_reservation, mut shortfall) =
-        match reservation.take_task(|| quota_bytes(session, task)) {
-            Ok(task_reservation) => (Some(task_reservation), None),
-            // Propose the task even though the client is over quota. If this request retries a task
-            // that is already stored, the client must learn that the first request succeeded.
-            Err(shortfall)
-                if may_be_duplicate && shortfall.resource != QuotaResource::Registrations =>
-            {
-                (None, Some(shortfall))
-            }
-            Err(shortfall) => return respond(Err(shortfall.into())),
-        };
+    let mut quota = match TaskQuota::take(reservation, session, task, may_be_duplicate) {
+        Ok(quota) => quota,
+        Err(shortfall) => return respond(Err(shortfall.into())),
+    };
     if references::has_references(session, task)
         && let Err(problem) = references::check_task(&service.node, session, task).boxed().await
     {
@@ -266,63 +258,101 @@ pub(super) async fn propose_task(
         Ok(planned) => planned,
         Err(problem) => return respond(Err(problem)),
     };
-    // Reserve quota for the timetable separately. Its size is known only now, because it contains
-    // copies of the schedules that it excludes.
-    let mut timetable_reservation = None;
-    if let (Some((stored, ..)), None) = (&planned, &shortfall) {
-        match service
-            .quotas
-            .reserve_capacity(&service.node, session.caller.owner, 0, stored.counted_bytes())
-            .boxed()
-            .await
-            .require_full()
-        {
-            Ok(reserved) => timetable_reservation = Some(Box::new(reserved)),
-            Err(timetable_shortfall) if may_be_duplicate => shortfall = Some(timetable_shortfall),
-            Err(timetable_shortfall) => return respond(Err(timetable_shortfall.into())),
+    let owner = session.caller.owner;
+    if let Some((timetable, ..)) = &planned
+        && !quota.is_exceeded()
+    {
+        match reserve_timetable(service, owner, timetable).boxed().await {
+            Ok(reserved) => quota.timetable_reservation = Some(Box::new(reserved)),
+            Err(shortfall) if may_be_duplicate => quota.shortfall = Some(shortfall),
+            Err(shortfall) => return respond(Err(shortfall.into())),
         }
     }
-    let owner = session.caller.owner;
-    let lacks_idempotency_quota = shortfall.is_some()
-        && !task.key.is_empty()
-        && !task.idempotency_key.is_empty()
-        && service.quotas.probe_idempotency_key(&service.node, owner).boxed().await.is_err();
+    if quota.is_exceeded() && !task.key.is_empty() && !task.idempotency_key.is_empty() {
+        quota.lacks_idempotency_quota =
+            service.quotas.probe_idempotency_key(&service.node, owner).boxed().await.is_err();
+    }
     let (group, mut proposal) = match route.and_then(|route| {
-        build_proposal(&service.node, session, task, route, shortfall.is_some(), planned)
+        build_proposal(&service.node, session, task, route, quota.is_exceeded(), planned)
     }) {
         Ok(found) => found,
         Err(problem) => return respond(Err(problem)),
     };
-    if lacks_idempotency_quota && let Proposal::Create { on_conflict, .. } = &mut proposal {
+    if quota.lacks_idempotency_quota
+        && let Proposal::Create { on_conflict, .. } = &mut proposal
+    {
         // Keeping or replacing the key's holder would store the idempotency key, for which there is
         // no quota. Only a repeated request can succeed now.
         *on_conflict = OnKeyConflict::Reject;
     }
-    // A task without a delay is due at the timestamp of its log entry, which is not known yet.
-    let has_delay = task.delay_ms > 0
-        || task.due_ms > 0
-        || task.repeat_interval_ms > 0
-        || task.timetable.is_some();
     let now_ms = service.node.clock.now_ms();
-    let queued_until_ms = if has_delay { now_ms } else { InstantMs::MAX };
+    // A task without a delay is always queued. It is due at the timestamp of its log entry, which
+    // is not known yet.
+    let queued_until_ms = if has_delay(task) { now_ms } else { InstantMs::MAX };
     let respond = with_state(service.node.clone(), owner, queued_until_ms, respond);
     if is_dry_run {
         return respond(dry_run(&service.node, owner, &task.name, group, &proposal).boxed().await);
     }
-    let quota =
-        TaskQuota { task_reservation, timetable_reservation, shortfall, lacks_idempotency_quota };
     let reply = reply_handler(&service.node, owner, now_ms, &proposal, quota, respond);
     admission.put_new(group, proposal, reply);
 }
 
+fn has_delay(task: &Task) -> bool {
+    task.delay_ms > 0 || task.due_ms > 0 || task.repeat_interval_ms > 0 || task.timetable.is_some()
+}
+
+/// A timetable is reserved separately from its task. Its size is known only after [`first_plan`],
+/// because it contains copies of the schedules that it excludes.
+async fn reserve_timetable(
+    service: &Arc<Service>,
+    owner: Owner,
+    timetable: &StoredTimetable,
+) -> Result<QuotaReservation, QuotaShortfall> {
+    let bytes = timetable.counted_bytes();
+    service.quotas.reserve_capacity(&service.node, owner, 0, bytes).await.require_full()
+}
+
 /// The quota of a proposed task.
 struct TaskQuota {
-    task_reservation: Option<TaskReservation>,
     timetable_reservation: Option<Box<QuotaReservation>>,
+    task_reservation: Option<TaskReservation>,
     /// Set if the task is proposed although the client is over quota.
     shortfall: Option<QuotaShortfall>,
     /// Whether even the row of the idempotency key exceeds the quota.
     lacks_idempotency_quota: bool,
+}
+
+impl TaskQuota {
+    /// Takes the task's part of `reservation`.
+    fn take(
+        reservation: &mut QuotaReservation,
+        session: &Session,
+        task: &Task,
+        may_be_duplicate: bool,
+    ) -> Result<Self, QuotaShortfall> {
+        let (task_reservation, shortfall) =
+            match reservation.take_task(|| quota_bytes(session, task)) {
+                Ok(task_reservation) => (Some(task_reservation), None),
+                // Propose the task even though the client is over quota. If this request retries a
+                // stored task, the client must learn that the first request succeeded.
+                Err(shortfall)
+                    if may_be_duplicate && shortfall.resource != QuotaResource::Registrations =>
+                {
+                    (None, Some(shortfall))
+                }
+                Err(shortfall) => return Err(shortfall),
+            };
+        Ok(Self {
+            timetable_reservation: None,
+            task_reservation,
+            shortfall,
+            lacks_idempotency_quota: false,
+        })
+    }
+
+    fn is_exceeded(&self) -> bool {
+        self.shortfall.is_some()
+    }
 }
 
 /// Returns the callback that turns the shard's reply into a response, and reports a new task.

@@ -4,8 +4,10 @@
 //! hour in all shards by descending task ID. For an exact key, name or label, or for failed tasks,
 //! it scans the history's index instead of the history.
 //!
-//! The list position of a finished task is [`FINISHED_PREFIX`], then the inverted hour and key.
-//! Finished tasks therefore follow all unfinished ones, newest first, and share their page tokens.
+//! A *position* is a byte string that orders the tasks in a list, and that a page token holds. The
+//! position of a finished task is [`FINISHED_PREFIX`], then its hour and its row's key with every
+//! bit inverted. Finished tasks therefore follow all unfinished ones, newest first, and share their
+//! page tokens.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -143,28 +145,85 @@ fn details(id: HistoryId, row: HistoryRow) -> Option<TaskDetails> {
     })
 }
 
-/// Whether a list position is among the finished tasks.
-pub(super) fn contains(position: &[u8]) -> bool {
+pub(super) fn is_finished_position(position: &[u8]) -> bool {
     position.starts_with(&FINISHED_PREFIX)
 }
 
-/// Adds the finished tasks at or after the position `from` to the page or, if `is_backwards`, those
-/// before it. Returns false if the page ended before the tasks did.
+/// The place in the history at which a page starts.
+struct PageStart {
+    hour_ms: InstantMs,
+    /// The row's key within that hour.
+    key: Vec<u8>,
+}
+
+impl PageStart {
+    /// `from` is the page token's position, followed by a zero. If it is not the position of a
+    /// finished task, the page starts at the newest hour.
+    fn decode(from: &[u8]) -> Self {
+        let hour_and_key = match from.strip_prefix(&FINISHED_PREFIX) {
+            Some([position @ .., _zero]) => inverted(position),
+            _ => Vec::new(),
+        };
+        match hour_and_key.split_first_chunk() {
+            Some((hour, key)) => {
+                Self { hour_ms: InstantMs::from_be_bytes(*hour), key: key.to_vec() }
+            }
+            None => Self { hour_ms: InstantMs::MAX, key: Vec::new() },
+        }
+    }
+}
+
+/// The order in which a page visits the history.
+///
+/// The positions that are added to a [`Page`] must ascend in either order. They are therefore made
+/// of the hour and key as stored for `OldestFirst`, and of their inversion for `NewestFirst`.
+#[derive(Clone, Copy)]
+enum ScanOrder {
+    /// The list's own order, which is the reverse of the store's.
+    NewestFirst,
+    /// For paging backwards through the list.
+    OldestFirst,
+}
+
+impl ScanOrder {
+    /// What precedes the key in the positions of an hour's tasks.
+    fn position_prefix(self, hour_ms: InstantMs) -> Vec<u8> {
+        let hour = hour_ms.to_be_bytes();
+        match self {
+            Self::NewestFirst => [&FINISHED_PREFIX[..], &inverted(&hour)[..]].concat(),
+            Self::OldestFirst => [&inverted(&FINISHED_PREFIX)[..], &hour[..]].concat(),
+        }
+    }
+
+    /// The key from which a scan covers a whole hour.
+    fn whole_hour_key(self) -> Vec<u8> {
+        match self {
+            Self::NewestFirst => vec![u8::MAX],
+            Self::OldestFirst => Vec::new(),
+        }
+    }
+
+    /// Undoes the inversion that [`Scan::backwards`] applies to the keys that it returns.
+    fn stored_key(self, scanned_key: &[u8]) -> Vec<u8> {
+        match self {
+            Self::NewestFirst => inverted(scanned_key),
+            Self::OldestFirst => scanned_key.to_vec(),
+        }
+    }
+}
+
+/// Adds the finished tasks at or after the position `from` to the page or, if `pages_backwards`,
+/// those before it. Returns false if the page ended before the tasks did.
 pub(super) fn scan(
     node: &Node,
     filter: &Filter,
     groups: &[GroupId],
     from: &[u8],
-    is_backwards: bool,
+    pages_backwards: bool,
     page: &mut Page,
 ) -> Result<bool, Problem> {
-    // `from` is the page token's position, followed by a zero.
-    let boundary = from.strip_prefix(&FINISHED_PREFIX).and_then(<[u8]>::split_last);
-    let boundary = boundary.map(|(_, position)| inverted(position)).unwrap_or_default();
-    let (first_hour_ms, first_key) = match boundary.split_first_chunk() {
-        Some((hour, key)) => (InstantMs::from_be_bytes(*hour), key),
-        None => (InstantMs::MAX, &[][..]),
-    };
+    let order = if pages_backwards { ScanOrder::OldestFirst } else { ScanOrder::NewestFirst };
+    let start = PageStart::decode(from);
     let mut groups_by_hour = BTreeMap::<InstantMs, Vec<GroupId>>::new();
     let mut owned_slots = BTreeMap::new();
     for &group in groups {
@@ -173,20 +232,18 @@ pub(super) fn scan(
             groups_by_hour.entry(hour * HISTORY_BUCKET_MS).or_default().push(group);
         }
     }
-    let hours: Vec<_> = match is_backwards {
-        true => groups_by_hour.range(first_hour_ms..).collect(),
-        false => groups_by_hour.range(..=first_hour_ms).rev().collect(),
+    let hours: Vec<_> = match order {
+        ScanOrder::NewestFirst => groups_by_hour.range(..=start.hour_ms).rev().collect(),
+        ScanOrder::OldestFirst => groups_by_hour.range(start.hour_ms..).collect(),
     };
     let namespace = filter.namespace();
     let tag = filter.history_tag();
     let mut seeks = 0;
     for (&hour_ms, groups) in hours {
-        // The positions in a page always ascend, so they are inverted when paging backwards.
-        let head = [&FINISHED_PREFIX[..], &inverted(&hour_ms.to_be_bytes())[..]].concat();
-        let head = if is_backwards { inverted(&head) } else { head };
+        let prefix = order.position_prefix(hour_ms);
         if seeks >= SEEKS_MAX {
             // The next page resumes at the start of this hour.
-            page.add([&head[..], &[0]].concat(), None);
+            page.add([&prefix[..], &[0]].concat(), None);
             return Ok(false);
         }
         seeks += groups.len();
@@ -200,34 +257,31 @@ pub(super) fn scan(
                 table::History::range(group).hour(hour_ms).namespace(namespace),
             ),
         };
-        // The list is newest first, so a forward page scans the keys backwards from their end.
-        let from = match (hour_ms == first_hour_ms, is_backwards) {
-            (true, _) => first_key.to_vec(),
-            (false, true) => Vec::new(),
-            (false, false) => vec![u8::MAX],
-        };
-        // `Scan` cannot check slot ownership, because these keys do not end with the task ID.
+        let start_key =
+            if hour_ms == start.hour_ms { start.key.clone() } else { order.whole_hour_key() };
         let ranges = groups.iter().map(range).collect();
-        let spec = ScanSpec { ranges, from, owners: None, with_values: true };
-        let mut scan = match is_backwards {
-            true => Scan::new(&node.store, spec)?,
-            false => Scan::backwards(&node.store, spec)?,
+        // `Scan` cannot check slot ownership, because these keys do not end with the task ID.
+        let spec = ScanSpec { ranges, from: start_key, owners: None, with_values: true };
+        let mut scan = match order {
+            ScanOrder::NewestFirst => Scan::backwards(&node.store, spec)?,
+            ScanOrder::OldestFirst => Scan::new(&node.store, spec)?,
         };
-        while let Some((group, position, value)) = scan.next()? {
+        while let Some((group, scanned_key, value)) = scan.next()? {
             if page.is_full() {
                 return Ok(false);
             }
-            let key = if is_backwards { position.clone() } else { inverted(&position) };
+            let key = order.stored_key(&scanned_key);
             let id = HistoryId::read(&mut &key[..])
                 .ok_or_else(|| StoreError::corrupt("history", "row key is too short"))?;
             let row: Option<HistoryRow> = match tag {
                 _ if !owned_slots[&group].contains(id.task.slot()) => None,
+                // The scan found an index entry, so the row must be read separately.
                 Some(_) => Key::history(group, id.ended_ms, namespace, id).read(&node.store)?,
                 None => Some(codec::decode(&value)?),
             };
             let task =
                 row.filter(|row| filter.matches_finished(row)).and_then(|row| details(id, row));
-            if !page.add([&head[..], &position[..]].concat(), task) {
+            if !page.add([&prefix[..], &scanned_key[..]].concat(), task) {
                 return Ok(false);
             }
         }

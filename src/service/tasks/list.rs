@@ -92,7 +92,7 @@ pub(crate) fn read_part(
     let (boundary, is_backwards) = filter.order.parse_token(&request.next_token)?;
     let from = page_start(filter.order.token_prefix(), &boundary)?;
     let mut page = Page { part: Part::default(), budget: budget(node, request), scanned: 0 };
-    let starts_in_finished = finished::contains(&from);
+    let starts_in_finished = finished::is_finished_position(&from);
     // Each returns false if the page ended before its tasks did.
     let add_unfinished = |page: &mut Page| {
         if !filter.includes_unfinished || (starts_in_finished && !is_backwards) {

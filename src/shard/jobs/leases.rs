@@ -1,5 +1,10 @@
 //! Job leases: claim, heartbeat, finish and expiry.
 //!
+//! The leader chooses jobs for a worker's *poll* from its in-memory queue, removes them from that
+//! queue, and proposes a *claim*. The claim checks each job again. For a job that must go on
+//! waiting, `emit_job_waiting` tells the leader to put it back. The worker ends its attempt with a
+//! *report*. A job is *unindexed* before it changes, and `store_job` indexes it again.
+//!
 //! Invariants:
 //!
 //! 1. Only a waiting job can be claimed. A running job is requeued only when its worker reports a
@@ -13,7 +18,7 @@
 //! No lease is ever revoked. Instead, a registered worker gets leases that end when it would count
 //! as dead. It therefore knows how long it has the job, and the system shard plays no part.
 
-use boomerang_core::{Fence, InstantMs, ItemId, JobState};
+use boomerang_core::{Fence, IdempotencyHash, InstantMs, ItemId, JobState};
 use boomerang_faults::Fault;
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
@@ -63,6 +68,18 @@ fn raise_linger_and_wake(job: &mut JobRow, linger_ms: u64, now_ms: InstantMs) {
     wake_now(job, now_ms);
 }
 
+/// When to retry a job whose attempt has failed, or `None` if it has no attempts left. If a durable
+/// step is to be retried, its backoff applies instead, and the retry is counted as the step's.
+fn plan_retry(id: ItemId, job: &mut JobRow, now_ms: InstantMs) -> Option<InstantMs> {
+    let attempt = job.own_attempt();
+    if let Some(steps) = job.steps.as_mut().filter(|steps| steps.retry_ms.is_some()) {
+        steps.step_retries += 1;
+        return steps.retry_ms;
+    }
+    let random = deterministic_random(id, 0, attempt.into());
+    job.spec.retry.next_due(attempt, now_ms, None, random)
+}
+
 impl Shard<'_, '_> {
     fn fence(&self) -> Fence {
         Fence {
@@ -71,87 +88,30 @@ impl Shard<'_, '_> {
         }
     }
 
+    /// Leases the chosen jobs that may start. The reply also lists those that have expired instead.
     pub(super) fn claim(&mut self, claim: ClaimJobs) -> Result<JobReply, StoreError> {
         if let Some(request_id) = claim.request_id
             && self.recent_request(request_id)?.is_some()
         {
-            // A repeated poll leases nothing new. The leader has removed these jobs from its
-            // in-memory queue, so tell it to put them back.
-            for &id in &claim.jobs {
-                if let Some(job) = self.job(id)?.filter(JobRow::is_in_lane) {
-                    self.emit_job_waiting(id, &job);
-                }
-            }
-            let ClaimJobs { partition, holder, .. } = claim;
-            let reason = CloseReason::Repeated;
-            return self.close_claim(&CloseClaim { partition, holder, request_id, reason });
+            return self.repeat_claim(&claim, request_id);
         }
         let now_ms = self.meta.now_ms;
         let token = self.fence();
         let mut claimed = Vec::with_capacity(claim.jobs.len());
         for (&id, &number) in claim.jobs.iter().zip(&claim.numbers) {
-            let Some(mut job) =
-                self.job(id)?.filter(|job| job.is_in_lane() && job.number == number)
-            else {
-                continue;
-            };
+            // Since the leader chose it, the job may have left the queue or been replaced.
+            let unchanged = self.job(id)?.filter(|job| job.is_in_lane() && job.number == number);
+            let Some(mut job) = unchanged else { continue };
             if has_expired(&job, now_ms) {
                 self.expire_job(id, &mut job)?;
                 claimed.push((id, job));
                 continue;
             }
             if job.due_ms > now_ms || self.meta.is_paused() || !self.admit_claim(&claim, &job)? {
-                // The job cannot be claimed yet. The leader removed it from the in-memory queue
-                // when proposing this claim, so tell the leader to put it back.
                 self.emit_job_waiting(id, &job);
                 continue;
             }
-            self.unindex_job(id, &job)?;
-            // A job can be submitted with a due time in the past, and keeps it if it is released.
-            let requeued_ms = job.last_attempt.as_ref().map_or(0, |attempt| attempt.ended_ms);
-            let ready_ms = job.due_ms.max(id.created_at()).max(requeued_ms);
-            let activity = self.activity_mut(job.partition)?;
-            activity.started += 1;
-            activity.wait_ms = activity.wait_ms.saturating_add(now_ms.saturating_sub(ready_ms));
-            // Time spent suspended does not count toward the retry deadline.
-            if job.last_attempt.as_ref().is_some_and(|last| last.report == Some(Report::Suspend))
-                && let Some(until_ms) = &mut job.spec.retry_until_ms
-            {
-                *until_ms = until_ms.saturating_add(now_ms.saturating_sub(requeued_ms));
-            }
-            let last_claim = self.archive_last_attempt(id, &mut job)?;
-            let lease_ms = job.spec.lease_ms.min(claim.lease_ms_max.unwrap_or(u64::MAX));
-            job.state = JobState::Running;
-            if let Some(steps) = &mut job.steps {
-                steps.suspension = Suspension::None;
-                steps.has_unseen_end = false;
-                steps.retry_ms = None;
-                steps.advance_failures(FailureStage::Unseen, FailureStage::Seen);
-                if Fault::ForgetStep.is_on() {
-                    steps.entries.pop_if(|entry| entry.kind == JobStepKind::Run);
-                }
-            }
-            job.attempt_bytes += ATTEMPT_BYTES;
-            job.last_attempt = Some(JobAttemptRow {
-                claim: last_claim + 1,
-                attempt: job.attempt,
-                state: JobAttemptState::Running,
-                worker: claim.worker.clone(),
-                holder: claim.holder.client,
-                token,
-                started_ms: now_ms,
-                lease_ms,
-                lease_until_ms: now_ms + lease_ms,
-                ended_ms: 0,
-                report: None,
-                exit_code: None,
-                error: String::new(),
-            });
-            if job.order == Order::Queued {
-                job.order = Order::Started;
-                job.update_lane();
-            }
-            self.store_job(id, &mut job)?;
+            self.lease_job(id, &mut job, &claim, token)?;
             claimed.push((id, job));
         }
         let leased = claimed.iter().filter(|(_, job)| job.state == JobState::Running);
@@ -160,6 +120,87 @@ impl Shard<'_, '_> {
             self.remember_request(id, &RequestRow::Claimed { token, jobs, is_repeated: false });
         }
         Ok(JobReply::Claimed(claimed))
+    }
+
+    /// Answers a repeated poll with the leases that it already has, and leases nothing new.
+    fn repeat_claim(
+        &mut self,
+        claim: &ClaimJobs,
+        request_id: IdempotencyHash,
+    ) -> Result<JobReply, StoreError> {
+        for &id in &claim.jobs {
+            if let Some(job) = self.job(id)?.filter(JobRow::is_in_lane) {
+                self.emit_job_waiting(id, &job);
+            }
+        }
+        let ClaimJobs { partition, holder, .. } = *claim;
+        let reason = CloseReason::Repeated;
+        self.close_claim(&CloseClaim { partition, holder, request_id, reason })
+    }
+
+    /// Starts a new attempt of a waiting job, and stores the job.
+    fn lease_job(
+        &mut self,
+        id: ItemId,
+        job: &mut JobRow,
+        claim: &ClaimJobs,
+        token: Fence,
+    ) -> Result<(), StoreError> {
+        let now_ms = self.meta.now_ms;
+        self.unindex_job(id, job)?;
+        self.account_for_wait(id, job)?;
+        let last_claim = self.archive_last_attempt(id, job)?;
+        let lease_ms = job.spec.lease_ms.min(claim.lease_ms_max.unwrap_or(u64::MAX));
+        job.state = JobState::Running;
+        if let Some(steps) = &mut job.steps {
+            steps.suspension = Suspension::None;
+            steps.has_unseen_end = false;
+            steps.retry_ms = None;
+            steps.advance_failures(FailureStage::Unseen, FailureStage::Seen);
+            if Fault::ForgetStep.is_on() {
+                steps.entries.pop_if(|entry| entry.kind == JobStepKind::Run);
+            }
+        }
+        job.attempt_bytes += ATTEMPT_BYTES;
+        job.last_attempt = Some(JobAttemptRow {
+            claim: last_claim + 1,
+            attempt: job.attempt,
+            state: JobAttemptState::Running,
+            worker: claim.worker.clone(),
+            holder: claim.holder.client,
+            token,
+            started_ms: now_ms,
+            lease_ms,
+            lease_until_ms: now_ms + lease_ms,
+            ended_ms: 0,
+            report: None,
+            exit_code: None,
+            error: String::new(),
+        });
+        if job.order == Order::Queued {
+            job.order = Order::Started;
+            job.update_lane();
+        }
+        self.store_job(id, job)
+    }
+
+    /// Adds the wait of a job that starts now to its partition's statistics. If the job was
+    /// suspended, also extends its retry deadline.
+    fn account_for_wait(&mut self, id: ItemId, job: &mut JobRow) -> Result<(), StoreError> {
+        let now_ms = self.meta.now_ms;
+        // A job can be submitted with a due time in the past, and keeps it if it is released.
+        let requeued_ms = job.last_attempt.as_ref().map_or(0, |attempt| attempt.ended_ms);
+        let ready_ms = job.due_ms.max(id.created_at()).max(requeued_ms);
+        let activity = self.activity_mut(job.partition)?;
+        activity.started += 1;
+        activity.wait_ms = activity.wait_ms.saturating_add(now_ms.saturating_sub(ready_ms));
+        // Time spent suspended does not count toward the retry deadline.
+        if job.last_attempt.as_ref().is_some_and(|last| last.report == Some(Report::Suspend))
+            && let Some(until_ms) = &mut job.spec.retry_until_ms
+        {
+            *until_ms = until_ms.saturating_add(now_ms.saturating_sub(requeued_ms));
+        }
+        Ok(())
     }
 
     pub(super) fn close_claim(&mut self, close: &CloseClaim) -> Result<JobReply, StoreError> {
@@ -291,27 +332,14 @@ impl Shard<'_, '_> {
         Ok(JobReply::Extended { until_ms, remaining_ms: until_ms - now_ms, cancel })
     }
 
+    /// Ends an attempt with its worker's report, and decides whether and when the job runs again.
     pub(super) fn finish(&mut self, lease: Lease, finish: Finish) -> Result<JobReply, StoreError> {
         let Finish { report, delay_ms, blocks_key, linger_ms, exit_code, error, output } = finish;
         let Some(mut job) = self.job_for_lease(lease)? else { return Ok(STALE) };
-        if !(self.is_lease_valid(lease, &job)
-            || Fault::IgnoreTokens.is_on() && job.running().is_some())
-        {
-            // The worker may be repeating a report that was already applied. Acknowledge it again.
-            let is_repeated = self
-                .attempt_for_lease(lease, &job)?
-                .is_some_and(|attempt| attempt.report == Some(report));
-            if is_repeated && !job.state.has_ended() && raises_linger(&job, linger_ms) {
-                self.change_steps(lease.id, &mut job, |shard, job| {
-                    raise_linger_and_wake(job, linger_ms, shard.meta.now_ms);
-                    Ok(())
-                })?;
-            }
-            return Ok(if is_repeated {
-                JobReply::Job { job: Box::new(job), changed: false }
-            } else {
-                STALE
-            });
+        let holds_lease = self.is_lease_valid(lease, &job)
+            || (Fault::IgnoreTokens.is_on() && job.running().is_some());
+        if !holds_lease {
+            return self.answer_late_report(lease, job, report, linger_ms);
         }
         let id = lease.id;
         let now_ms = self.meta.now_ms;
@@ -343,18 +371,9 @@ impl Shard<'_, '_> {
             Report::Suspend => (JobAttemptState::Released, Some(suspend(&mut job, now_ms))),
             Report::FailPermanently => (failure_state, None),
             Report::Fail => {
-                let attempt = job.own_attempt();
-                let next = match job.steps.as_mut().filter(|steps| steps.retry_ms.is_some()) {
-                    Some(steps) => {
-                        steps.step_retries += 1;
-                        steps.retry_ms
-                    }
-                    None => {
-                        let random = deterministic_random(id, 0, attempt.into());
-                        job.spec.retry.next_due(attempt, now_ms, None, random)
-                    }
-                };
-                (failure_state, next.map(|next| requested_due_ms.unwrap_or(next)))
+                // The worker's delay moves a retry, but cannot add one.
+                let retry_ms = plan_retry(id, &mut job, now_ms);
+                (failure_state, retry_ms.map(|retry_ms| requested_due_ms.unwrap_or(retry_ms)))
             }
         };
         job.attempt_bytes += (output.bytes() + error.len()) as u64;
@@ -366,6 +385,30 @@ impl Shard<'_, '_> {
             self.rows.put(Key::job_output(self.group, id, attempt.claim), &output);
         }
         self.end_job_attempt(id, job, state, next_due_ms)
+    }
+
+    /// Answers a report whose lease is no longer valid. If the worker is repeating a report that
+    /// was already applied, acknowledges it again.
+    fn answer_late_report(
+        &mut self,
+        lease: Lease,
+        mut job: JobRow,
+        report: Report,
+        linger_ms: u64,
+    ) -> Result<JobReply, StoreError> {
+        let is_repeated = self
+            .attempt_for_lease(lease, &job)?
+            .is_some_and(|attempt| attempt.report == Some(report));
+        if !is_repeated {
+            return Ok(STALE);
+        }
+        if !job.state.has_ended() && raises_linger(&job, linger_ms) {
+            self.change_steps(lease.id, &mut job, |shard, job| {
+                raise_linger_and_wake(job, linger_ms, shard.meta.now_ms);
+                Ok(())
+            })?;
+        }
+        Ok(JobReply::Job { job: Box::new(job), changed: false })
     }
 
     /// Finds the attempt that a lease belongs to, if that attempt is still retained.

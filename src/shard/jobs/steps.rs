@@ -171,6 +171,16 @@ fn check_limits(
     Ok(())
 }
 
+/// Checks that the job has room for the `open` steps of a request.
+fn check_step_limits(steps: &JobSteps, open: &[&NewStep]) -> Result<(), JobRejection> {
+    let used_count = steps.entries.len() - steps.signals as usize;
+    let used_bytes = steps.bytes - steps.signal_bytes;
+    let new_count = open.iter().filter(|step| step.find_in(steps).is_none()).count();
+    let new_bytes: usize = open.iter().map(|step| step.stored_bytes()).sum();
+    let names = ["steps", "bytes of steps"];
+    check_limits((used_count, used_bytes), (new_count, new_bytes), names, JobRejection::StepLimit)
+}
+
 /// When a function that has just ended was started.
 fn start_of(id: ItemId, elapsed_ms: u64, now_ms: InstantMs) -> InstantMs {
     now_ms.saturating_sub(elapsed_ms).max(id.created_at().min(now_ms))
@@ -316,7 +326,10 @@ impl Shard<'_, '_> {
         true
     }
 
-    /// Unless `allows_results` is set, the reply must be about as small as the request.
+    /// Records the steps of one request, and replies with the state of each.
+    ///
+    /// Unless `allows_results` is set, the reply must be about as small as the request. If it would
+    /// be larger, nothing is recorded, and the reply is a request to resubmit that allows results.
     pub(super) fn record_steps(
         &mut self,
         lease: Lease,
@@ -330,63 +343,72 @@ impl Shard<'_, '_> {
             return Ok(JobReply::Resubmit(Box::new(JobRequest::RecordSteps(lease, requested))));
         }
         let steps = job.steps.get_or_insert_default();
-        let is_read = |step: &NewStep| matches!(step.action, StepAction::Read(_));
         let open: Vec<_> = requested.iter().filter(|step| !step.is_settled_in(steps)).collect();
-        // The leader has checked this under the same lease, but may have read an older state.
-        if open.iter().any(|step| is_read(step)) {
+        // Only a settled step can be read. The leader has checked this under the same lease, but
+        // may have read an older state.
+        if open.iter().any(|step| matches!(step.action, StepAction::Read(_))) {
             return Ok(JobReply::Rejected(JobRejection::StaleLease));
         }
-        let new_count = open.iter().filter(|step| step.find_in(steps).is_none()).count();
-        let new_bytes = open.iter().map(|step| step.stored_bytes()).sum();
-        let used = (steps.entries.len() - steps.signals as usize, steps.bytes - steps.signal_bytes);
-        if let Err(rejection) = check_limits(
-            used,
-            (new_count, new_bytes),
-            ["steps", "bytes of steps"],
-            JobRejection::StepLimit,
-        ) {
+        if let Err(rejection) = check_step_limits(steps, &open) {
             return Ok(JobReply::Rejected(rejection));
         }
         let has_open_steps = !open.is_empty();
         let has_progress = open.iter().any(|step| !matches!(step.action, StepAction::Fail(_)));
-        // A small request could otherwise read and return all of the job's results.
-        let mut reply_bytes_left =
-            requested.iter().map(NewStep::stored_bytes).sum::<usize>() + JobSteps::RESULT_BYTES_MAX;
         let rows = self.change_steps(lease.id, &mut job, |shard, job| {
             job.expires_ms = None;
             let mut steps = job.steps.take().unwrap_or_default();
             steps.requests = steps.requests.saturating_add(1);
+            // A job that makes progress gets all of its attempts back.
             if has_progress {
                 job.attempt = 1;
                 steps.step_retries = 0;
             }
+            // A handler that goes on to an open step has survived the failures that it has seen.
             if has_open_steps && !Fault::ReopenSurvivedFailure.is_on() {
                 steps.advance_failures(FailureStage::Seen, FailureStage::Survived);
             }
-            let mut rows = Vec::with_capacity(requested.len());
-            for step in requested {
-                let is_settled = step.is_settled_in(&steps);
-                let now_ms = shard.meta.now_ms;
-                let forces_replay =
-                    matches!(step.action, StepAction::Run { forces_replay: true, .. });
-                if forces_replay || (reply_bytes_left == 0 && is_settled) {
-                    // The worker suspends the job, and its next attempt reads the step.
-                    steps.has_unseen_end = true;
-                    let name = step.name.clone();
-                    rows.push(JobStepRow::pending(step.kind(), name, step.occurrence, now_ms));
-                    if !is_settled {
-                        shard.record_step(lease.id, job, &mut steps, step)?;
-                    }
-                    continue;
-                }
-                let row = shard.record_step(lease.id, job, &mut steps, step)?;
-                reply_bytes_left = reply_bytes_left.saturating_sub(row.outcome_bytes());
-                rows.push(row);
-            }
+            let rows = shard.record_each_step(lease.id, job, &mut steps, requested)?;
             job.steps = Some(steps);
             Ok(rows)
         })?;
         Ok(JobReply::Steps { rows, cancel: job.must_stop(self.meta.now_ms) })
+    }
+
+    /// Records the steps in order, and returns the rows for the reply.
+    ///
+    /// A step's outcome is *withheld* if the worker forces a replay, or if the step is settled and
+    /// the reply is full. The reply then shows the step as pending, so the worker suspends the job.
+    /// That suspension ends at once, and the next attempt reads the step.
+    fn record_each_step(
+        &mut self,
+        id: ItemId,
+        job: &JobRow,
+        steps: &mut JobSteps,
+        requested: Vec<NewStep>,
+    ) -> Result<Vec<JobStepRow>, StoreError> {
+        let now_ms = self.meta.now_ms;
+        // A small request could otherwise read and return all of the job's results.
+        let mut reply_bytes_left =
+            requested.iter().map(NewStep::stored_bytes).sum::<usize>() + JobSteps::RESULT_BYTES_MAX;
+        let mut rows = Vec::with_capacity(requested.len());
+        for step in requested {
+            let is_settled = step.is_settled_in(steps);
+            let forces_replay = matches!(step.action, StepAction::Run { forces_replay: true, .. });
+            let is_withheld = forces_replay || (is_settled && reply_bytes_left == 0);
+            if is_withheld {
+                steps.has_unseen_end = true;
+                let name = step.name.clone();
+                rows.push(JobStepRow::pending(step.kind(), name, step.occurrence, now_ms));
+                if !is_settled {
+                    self.record_step(id, job, steps, step)?;
+                }
+            } else {
+                let row = self.record_step(id, job, steps, step)?;
+                reply_bytes_left = reply_bytes_left.saturating_sub(row.outcome_bytes());
+                rows.push(row);
+            }
+        }
+        Ok(rows)
     }
 
     /// Whether the stored results of the requested steps are much larger than the request.
@@ -409,6 +431,7 @@ impl Shard<'_, '_> {
         Ok(false)
     }
 
+    /// Stores the new state of an open step, or reads that of a settled one, and returns it.
     fn record_step(
         &mut self,
         id: ItemId,
@@ -426,10 +449,10 @@ impl Shard<'_, '_> {
             old_bytes = old.bytes();
             let entry = &mut steps.entries[number as usize];
             let is_retrying = entry.failure == Some(FailureStage::Retrying);
-            if is_retrying
+            let is_repeated_failure = is_retrying
                 && old.failed_claim == claim
-                && matches!(step.action, StepAction::Fail(_))
-            {
+                && matches!(step.action, StepAction::Fail(_));
+            if is_repeated_failure {
                 return Ok(old);
             }
             let is_restarted = Fault::RestartChild.is_on() && old.task.is_some();

@@ -6,6 +6,14 @@
 //!
 //! Tasks are delivered concurrently. After a child with a job for an ordered queue, the next child
 //! therefore starts only once the queue has accepted that job.
+//!
+//! Three separate limits apply:
+//!
+//! - The *budget* bounds how much one command does (`spend`, `spend_bytes`, `has_budget`). Once it
+//!   is spent, a later command continues with the steps on the worklist.
+//! - The run's *size limit* bounds its steps and its data (`reserve_bytes`).
+//! - The *quotas* bound a client's and a namespace's usage (`check_quota`, `may_start_step`).
+//!   `add_stored_bytes` adds to that usage.
 
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
@@ -18,7 +26,7 @@ use boomerang_workflow::{
 use super::driver::{Driver, StepError, failure_reason};
 use super::lifecycle::outcome_of;
 
-/// Number of child steps that can be created for one unit of work.
+/// Number of child steps that can be created for one unit of the budget.
 const CHILDREN_PER_UNIT: usize = 32;
 /// Size charged to the quota for a child step's row.
 const CHILD_BYTES: usize = 128;
@@ -27,47 +35,28 @@ fn item_bytes(children: &[Child]) -> usize {
     children.iter().map(|child| child.item.as_str().len()).sum()
 }
 
+/// The number of released children that have ended, whatever their outcome.
+fn ended_children(fan_out: &FanOut) -> u32 {
+    fan_out.ended.ended()
+}
+
 impl Driver<'_, '_, '_> {
     /// Creates a step's child steps and marks the step as running. The children start when the step
     /// is next evaluated.
     pub fn fan_out(
         &mut self,
         step_ref: StepRef,
-        fan_out: &FanOutSpec,
+        spec: &FanOutSpec,
         row: &mut StepRow,
         scope: &Scope,
     ) -> Result<(), StepError> {
         // After a retry, the child steps may already exist.
         if row.fan_out.is_none() {
-            let children = match fan_out.oversized_source(scope) {
-                // The items are another fan-out's outputs, which did not fit in one list. Each
-                // child reads its item when it starts.
-                Some(source) => {
-                    let count = self.step(source)?.children() as usize;
-                    vec![Child { work: 0, item: Json::default() }; count]
-                }
-                None => self
-                    .render(scope, |scope| fan_out.children(scope))
-                    .inspect_err(|_| self.spend_bytes(VALUE_BYTES_MAX))?,
-            };
-            self.spend(children.len() / CHILDREN_PER_UNIT);
-            let limit = self.spec.size_limit.steps;
-            if u64::from(self.run.counts.iter().sum::<u32>()) + children.len() as u64 > limit {
-                return Err(StepError::Failed(format!(
-                    "the run would exceed its limit of {limit} steps and children"
-                )));
-            }
-            let items_size = item_bytes(&children);
-            let rows_size = children.len() * CHILD_BYTES;
-            self.check_quota(items_size + rows_size)?;
-            self.reserve_bytes(items_size)?;
-            self.add_stored_bytes(items_size + rows_size);
+            let children = self.list_children(spec, scope)?;
+            self.charge_for_children(&children)?;
             for (page, items) in (0..).zip(children.chunks(ITEMS_PER_PAGE as usize)) {
-                self.put(
-                    Key::step_items,
-                    StepRef::child(step_ref.step, page),
-                    &ItemsRow(items.to_vec()),
-                );
+                let page_ref = StepRef::child(step_ref.step, page);
+                self.put(Key::step_items, page_ref, &ItemsRow(items.to_vec()));
             }
             let count =
                 u32::try_from(children.len()).expect("the child count is within the size limit");
@@ -76,6 +65,42 @@ impl Driver<'_, '_, '_> {
         }
         self.set_state(step_ref, row, StepState::Running, String::new());
         self.worklist.push_back(step_ref);
+        Ok(())
+    }
+
+    /// Evaluates the step's list of items, and returns one child per item.
+    fn list_children(&mut self, spec: &FanOutSpec, scope: &Scope) -> Result<Vec<Child>, StepError> {
+        let children = match spec.oversized_source(scope) {
+            // The items are another fan-out's outputs, which did not fit in one list. Each child
+            // reads its item when it starts.
+            Some(source) => {
+                let count = self.step(source)?.children() as usize;
+                vec![Child { work: 0, item: Json::default() }; count]
+            }
+            None => self
+                .render(scope, |scope| spec.children(scope))
+                .inspect_err(|_| self.spend_bytes(VALUE_BYTES_MAX))?,
+        };
+        Ok(children)
+    }
+
+    /// Counts new children against all three limits. Fails the step if they exceed the run's size
+    /// limit or a quota.
+    fn charge_for_children(&mut self, children: &[Child]) -> Result<(), StepError> {
+        self.spend(children.len() / CHILDREN_PER_UNIT);
+        let limit = self.spec.size_limit.steps;
+        let existing_steps = u64::from(self.run.counts.iter().sum::<u32>());
+        if existing_steps + children.len() as u64 > limit {
+            return Err(StepError::Failed(format!(
+                "the run would exceed its limit of {limit} steps and children"
+            )));
+        }
+        // The size limit counts only the items. The quotas also count the children's rows.
+        let size_limit_bytes = item_bytes(children);
+        let quota_bytes = size_limit_bytes + children.len() * CHILD_BYTES;
+        self.check_quota(quota_bytes)?;
+        self.reserve_bytes(size_limit_bytes)?;
+        self.add_stored_bytes(quota_bytes);
         Ok(())
     }
 
@@ -88,7 +113,7 @@ impl Driver<'_, '_, '_> {
         cancel: Option<String>,
     ) -> Result<(), StepError> {
         let (Some(fan_out), Some(spec)) = (&mut row.fan_out, &step.fan_out) else { return Ok(()) };
-        if fan_out.ended.ended() < fan_out.count {
+        if ended_children(fan_out) < fan_out.count {
             if cancel.is_some() {
                 self.stop_children(step_ref, fan_out);
             } else if !self.run.is_paused {
@@ -117,6 +142,7 @@ impl Driver<'_, '_, '_> {
         Ok(self.end_step(step_ref, step, row, state, reason)?)
     }
 
+    /// Releases all children, and puts the next page of them on the worklist to be cancelled.
     fn stop_children(&mut self, step_ref: StepRef, fan_out: &mut FanOut) {
         let until = fan_out.count.min(fan_out.stopped + ITEMS_PER_PAGE);
         self.worklist
@@ -128,8 +154,8 @@ impl Driver<'_, '_, '_> {
         }
     }
 
-    /// Starts child steps from one page of items. Handles at least one child even if the work
-    /// budget is spent, provided that the step's concurrency `limit` and the quotas allow it.
+    /// Starts child steps from one page of items. Handles at least one child even if the budget
+    /// is spent, provided that the step's concurrency `limit` and the quotas allow it.
     fn start_children(
         &mut self,
         step_ref: StepRef,
@@ -137,7 +163,8 @@ impl Driver<'_, '_, '_> {
         spec: &FanOutSpec,
         fan_out: &mut FanOut,
     ) -> Result<(), StepError> {
-        let until = fan_out.count.min(fan_out.ended.ended().saturating_add(spec.limit));
+        // Each child that has ended lets one more start.
+        let until = fan_out.count.min(ended_children(fan_out).saturating_add(spec.limit));
         if fan_out.released >= until {
             return Ok(());
         }
@@ -159,7 +186,7 @@ impl Driver<'_, '_, '_> {
             StepRef::child(step_ref.step, fan_out.released / ITEMS_PER_PAGE),
         )?;
         self.spend_bytes(item_bytes(&items));
-        for Child { work, item } in
+        for Child { work: action_index, item } in
             items.into_iter().skip((fan_out.released % ITEMS_PER_PAGE) as usize)
         {
             let child = StepRef::child(step_ref.step, fan_out.released);
@@ -168,7 +195,7 @@ impl Driver<'_, '_, '_> {
             if row.state == StepState::Ready && row.cancel.is_none() {
                 // The step's templates are copied for each child, so charge for them each time.
                 self.spend_bytes(definition_bytes);
-                row.work = work;
+                row.work = action_index;
                 let item = match source {
                     Some(source) => self.output(StepRef::child(source, fan_out.released))?,
                     None => item,
@@ -205,9 +232,12 @@ impl Driver<'_, '_, '_> {
 
     /// Whether a child has yet to submit its job to an ordered queue.
     fn holds_back_next(&self, step: &Step, child: &StepRow) -> bool {
+        // `step.work` lists the step's alternative actions, of which each child performs one.
         let queue = step.work[usize::from(child.work)].queue();
+        // `link` gets the job's ID once the queue has accepted the job.
+        let is_submitted = child.link.is_some();
         child.state == StepState::Running
-            && child.link.is_none()
+            && !is_submitted
             && queue.is_some_and(|queue| self.spec.ordered_queues.contains(queue))
     }
 

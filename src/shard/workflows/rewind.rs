@@ -1,13 +1,30 @@
 //! Incrementally removes a finished run's state: some of it for a retry, or all of it when the run
 //! expires. Each iteration changes only a few rows.
+//!
+//! A retry *rewinds* the run: it visits each step, and either keeps its outcome or *resets* it so
+//! that it runs again. The client may name a step to retry *from*. If that is a compensation, the
+//! retry continues undoing the run, instead of repeating the steps that were undone.
 
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
 use boomerang_schema::keys::workflows::StepRef;
 use boomerang_schema::rows::workflows::{FanOut, ITEMS_PER_PAGE, Phase, Rewind, StepRow};
-use boomerang_workflow::{StepNumber, StepState};
+use boomerang_workflow::{Step, StepNumber, StepState};
 
 use super::driver::Driver;
+
+/// Why a retry resets a step. The cause decides how much of its earlier execution the step resumes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ResetCause {
+    /// The step failed or was cancelled. It resumes its job or child run, and keeps its child steps
+    /// that succeeded.
+    Unfinished,
+    /// The retry starts from this step, even if it succeeded. It resumes only an unfinished job.
+    Requested,
+    /// The step's outcome no longer holds, for example because it was compensated or a predecessor
+    /// was reset. It resumes nothing.
+    Undone,
+}
 
 impl Driver<'_, '_, '_> {
     /// Performs one iteration of resetting steps for a retry. Returns `None` when all steps are
@@ -16,12 +33,13 @@ impl Driver<'_, '_, '_> {
     /// Steps are numbered in topological order, so a single pass is enough: a step is reset if any
     /// of its predecessors was reset.
     pub fn rewind(&mut self, mut rewind: Rewind) -> Result<Option<Rewind>, StoreError> {
-        let Rewind { from, step, predecessors, .. } = rewind;
+        let Rewind { from, step, .. } = rewind;
         if step == self.spec.step_count {
             self.record(None, "rewound", "", None);
             return Ok(None);
         }
         let definition = self.step_definition(step)?;
+        // First tally the predecessors, one per iteration.
         if let Some(&predecessor) = definition.edges.after.get(rewind.checked as usize) {
             // The `on_failure` argument matters only for a failed step. It is ignored here, because
             // every failed predecessor has already been reset.
@@ -30,55 +48,86 @@ impl Driver<'_, '_, '_> {
             return Ok(Some(rewind));
         }
         let mut row = self.step(step)?;
-        // A step is *undone* if it was compensated or one of its predecessors was reset. So are
-        // `finally` and the compensations, except those that a retry of a compensation keeps. A
-        // step is *outdated* if it is undone or the retry starts from it. It then runs again even
-        // if it succeeded.
-        let retries_compensation = from.is_some_and(|from| self.spec.compensations.contains(&from));
-        let is_undone = if retries_compensation {
-            self.spec.finally == Some(step) || row.state == StepState::Omitted
+        if let Some(cause) = self.reset_cause(rewind, &definition.step, &row)? {
+            // Reset the child steps, one per iteration, and then the step itself.
+            let keep_items = cause == ResetCause::Unfinished;
+            if self.reset_last_child(step, &mut row, keep_items)? {
+                return Ok(Some(rewind));
+            }
+            row = self.reset_step(rewind, &definition.step, row, cause);
         } else {
-            predecessors.ended() < definition.step.waits_for
-                || self.is_cleanup(step)
-                || self.is_compensated(&definition.step)?
-        };
-        let is_outdated = is_undone || from == Some(step) && !retries_compensation;
-        // A client cancels a compensation to skip it, so it runs again only if it is named.
-        let is_unfinished = row.state == StepState::Failed
-            || row.state == StepState::Cancelled && (!retries_compensation || from == Some(step));
-        if !is_outdated && !is_unfinished {
             if !self.is_cleanup(step) {
                 self.run.ended.add(row.state, definition.step.on_failure);
             }
+            // The successors count this step when they are rewound, so it must not notify them.
             row.notified = u32::try_from(definition.edges.next.len())
                 .expect("the successor count is at most the step count");
-        } else if self.reset_last_child(step, &mut row, !is_outdated)? {
-            return Ok(Some(rewind));
-        } else {
-            self.recount(row.state, StepState::Waiting);
-            if row.report.is_none() {
-                self.delete(Key::step_output, step);
-            }
-            let fan_out = row
-                .fan_out
-                .filter(|_| !is_outdated)
-                .map(|fan_out| FanOut { count: fan_out.count, ..FanOut::default() });
-            // An earlier attempt of a compensation may have undone its step, even if the
-            // compensation never starts again. `is_compensated` reads that from the start time.
-            let keeps_start_time = retries_compensation && definition.step.compensates.is_some();
-            let started_ms = if keeps_start_time { row.started_ms } else { 0 };
-            row = StepRow {
-                predecessors,
-                fan_out,
-                started_ms,
-                job_task: row.job_task.filter(|_| !is_undone),
-                child_run: row.child_run.filter(|_| !is_outdated),
-                report: row.report,
-                ..StepRow::new(step.into())
-            };
         }
         self.put(Key::step, step, &row);
         Ok(Some(Rewind { from, step: step + 1, ..Rewind::default() }))
+    }
+
+    fn is_retry_of_compensation(&self, rewind: Rewind) -> bool {
+        rewind.from.is_some_and(|from| self.spec.compensations.contains(&from))
+    }
+
+    /// Why the current step must run again, or `None` if it keeps its outcome.
+    fn reset_cause(
+        &self,
+        rewind: Rewind,
+        definition: &Step,
+        row: &StepRow,
+    ) -> Result<Option<ResetCause>, StoreError> {
+        let Rewind { from, step, predecessors, .. } = rewind;
+        let is_named = from == Some(step);
+        let has_failed = row.state == StepState::Failed;
+        let is_cancelled = row.state == StepState::Cancelled;
+        if self.is_retry_of_compensation(rewind) {
+            if self.spec.finally == Some(step) || row.state == StepState::Omitted {
+                return Ok(Some(ResetCause::Undone));
+            }
+            // A client cancels a compensation to skip it, so it runs again only if it is named.
+            let is_unfinished = has_failed || (is_cancelled && is_named);
+            return Ok(is_unfinished.then_some(ResetCause::Unfinished));
+        }
+        let has_reset_predecessor = predecessors.ended() < definition.waits_for;
+        if has_reset_predecessor || self.is_cleanup(step) || self.is_compensated(definition)? {
+            Ok(Some(ResetCause::Undone))
+        } else if is_named {
+            Ok(Some(ResetCause::Requested))
+        } else {
+            Ok((has_failed || is_cancelled).then_some(ResetCause::Unfinished))
+        }
+    }
+
+    /// Makes the current step wait again, and returns its new row for the caller to store.
+    fn reset_step(
+        &mut self,
+        rewind: Rewind,
+        definition: &Step,
+        old: StepRow,
+        cause: ResetCause,
+    ) -> StepRow {
+        let Rewind { step, predecessors, .. } = rewind;
+        self.recount(old.state, StepState::Waiting);
+        // A result that was reported but not applied is kept, with its output.
+        if old.report.is_none() {
+            self.delete(Key::step_output, step);
+        }
+        let mut row = StepRow { predecessors, report: old.report, ..StepRow::new(step.into()) };
+        if cause != ResetCause::Undone {
+            row.job_task = old.job_task;
+        }
+        if cause == ResetCause::Unfinished {
+            row.child_run = old.child_run;
+            row.fan_out = old.fan_out.map(|old| FanOut { count: old.count, ..FanOut::default() });
+        }
+        // An earlier attempt of a compensation may have undone its step, even if the compensation
+        // never starts again. `is_compensated` reads that from the start time.
+        if self.is_retry_of_compensation(rewind) && definition.compensates.is_some() {
+            row.started_ms = old.started_ms;
+        }
+        row
     }
 
     /// Resets one child step: the last one that was allowed to start. Returns false if there is

@@ -1,6 +1,17 @@
 //! The internal tasks that a run creates, and how their outcomes affect it. These tasks produce no
 //! task history or dead letters, because the run has its own history and can be retried. Rows used:
 //! task, due-time index, cursor, policy, payload, step, output.
+//!
+//! A run has four kinds of task:
+//!
+//! - The *main task* continues the run when it has pending work or times out.
+//! - A *delivery task* calls a step's receiver, submits its job or starts its child run. That job
+//!   or run is the step's *link*.
+//! - A *timer task* ends a step's sleep, or times the step out.
+//! - A *cancellation task* cancels the job or child run that a delivery task may have started.
+//!
+//! A step is *stopping* if it has ended, but keeps its delivery task to learn when its link stops.
+//! It still counts toward the run's `active_steps`.
 
 use boomerang_core::{
     Callback, Headers, InstantMs, ItemId, Outcome, Policy, Protocol, Retry, Tags,
@@ -21,6 +32,22 @@ use crate::settle::deterministic_random;
 use crate::{Reply, Shard, first_attempt};
 
 const JSON: &str = "application/json";
+
+/// What a step's delivery task sends, and where to.
+struct Delivery {
+    callback: Callback,
+    payload: Bytes,
+    /// See [`StepTask::version`].
+    version: u64,
+    is_job: bool,
+    delegation: Delegation,
+}
+
+struct StepTimer {
+    due_ms: InstantMs,
+    /// False for the end of a sleep.
+    is_timeout: bool,
+}
 
 impl Shard<'_, '_> {
     /// Settles an attempt of a step's task. Returns true if the task ended. Returns false if the
@@ -109,6 +136,7 @@ impl Shard<'_, '_> {
             let mut row = driver.step(step_ref)?;
             let is_first_link = row.link.is_none() && link.is_some();
             row.link = link.or(row.link);
+            // Unless the step submits a job, its link is a child run.
             row.child_run = link.filter(|_| row.job_task.is_none()).or(row.child_run);
             if !row.is_stopping(id) {
                 driver.put(Key::step, step_ref, &StepRow { reason, ..row });
@@ -155,13 +183,17 @@ impl Driver<'_, '_, '_> {
         let work = &step.work[usize::from(row.work)];
         let now_ms = self.now_ms;
         let resolved = self.render(scope, |scope| work.resolve(scope, now_ms))?;
-        // The due time of the timer task, and whether it is a timeout or the end of a sleep.
         let timer = match &resolved {
             // For callbacks and jobs, the timeout applies to each attempt, so no timer task is
             // needed.
             ResolvedWork::Callback { .. } | ResolvedWork::Job { .. } => None,
-            ResolvedWork::Sleep { until_ms } => Some((self.now_ms.max(*until_ms), false)),
-            _ => work.timeout_ms.map(|timeout_ms| (self.now_ms.saturating_add(timeout_ms), true)),
+            ResolvedWork::Sleep { until_ms } => {
+                Some(StepTimer { due_ms: now_ms.max(*until_ms), is_timeout: false })
+            }
+            _ => work.timeout_ms.map(|timeout_ms| StepTimer {
+                due_ms: now_ms.saturating_add(timeout_ms),
+                is_timeout: true,
+            }),
         };
         let wait = match &resolved {
             ResolvedWork::Signal(_) => Some(Wait::Signal),
@@ -171,37 +203,11 @@ impl Driver<'_, '_, '_> {
         };
         let delegation = self.delegation(step_ref, work)?;
         let is_job = matches!(resolved, ResolvedWork::Job { .. });
-        // Adds the task that delivers the step. Returns the step's reason, which is empty.
-        let mut deliver =
-            |callback: Callback, payload: Bytes, version| -> Result<String, StepError> {
-                self.reserve_bytes(callback.endpoint.as_str().len() + payload.len())?;
-                let tags = Some(Tags::new(&step_ref.name(&step.id), [])?);
-                let headers = Headers::new(
-                    if payload.is_empty() { "" } else { JSON },
-                    &scope.run_id,
-                    self.spec.traceparent.as_deref().unwrap_or_default(),
-                )?;
-                let headers = if is_job { Headers::for_job(headers) } else { headers };
-                let id = self.new_task_id();
-                row.job_task = is_job.then_some(row.job_task.unwrap_or(id));
-                let kind = WorkflowTaskKind::Deliver(StepTask {
-                    run: self.id,
-                    step_ref,
-                    depth: self.spec.depth,
-                    version,
-                    cancels: None,
-                    job_task: row.job_task,
-                    resumes: row.child_run,
-                    retries: self.run.retries,
-                    delegation,
-                    scheduled_for_ms: self.spec.scheduled_for_ms,
-                });
-                let task = self.new_task(kind, self.now_ms, callback, work.retry);
-                let payload = self.shard.add_payload(id, 1, payload);
-                self.shard.add(id, &TaskRow { tags, headers, payload, ..task })?;
-                row.task = Some(id);
-                Ok(String::new())
-            };
+        // The *reason* tells users what a running step waits for. A delivery starts without one.
+        let mut deliver = |callback: Callback, payload: Bytes, version: u64| {
+            let delivery = Delivery { callback, payload, version, is_job, delegation };
+            self.add_delivery_task(step_ref, step, row, scope, delivery).map(|()| String::new())
+        };
         let reason = match resolved {
             ResolvedWork::Callback { callback, payload } => deliver(callback, payload, 0)?,
             ResolvedWork::Job { queue, job } => {
@@ -220,8 +226,9 @@ impl Driver<'_, '_, '_> {
         };
         self.set_state(step_ref, row, StepState::Running, reason);
         if row.report.is_some() {
+            // The result arrived before the step started, so there is nothing to wait for.
             self.worklist.push_back(step_ref);
-        } else if let Some((due_ms, is_timeout)) = timer {
+        } else if let Some(StepTimer { due_ms, is_timeout }) = timer {
             let id = self.new_task_id();
             self.add_timer(
                 id,
@@ -234,6 +241,45 @@ impl Driver<'_, '_, '_> {
             self.begin_wait(step_ref, row, wait);
         }
         self.run.active_steps += u32::from(row.has_created_task());
+        Ok(())
+    }
+
+    fn add_delivery_task(
+        &mut self,
+        step_ref: StepRef,
+        step: &Step,
+        row: &mut StepRow,
+        scope: &Scope,
+        delivery: Delivery,
+    ) -> Result<(), StepError> {
+        let Delivery { callback, payload, version, is_job, delegation } = delivery;
+        let retry = step.work[usize::from(row.work)].retry;
+        self.reserve_bytes(callback.endpoint.as_str().len() + payload.len())?;
+        let tags = Some(Tags::new(&step_ref.name(&step.id), [])?);
+        let headers = Headers::new(
+            if payload.is_empty() { "" } else { JSON },
+            &scope.run_id,
+            self.spec.traceparent.as_deref().unwrap_or_default(),
+        )?;
+        let headers = if is_job { Headers::for_job(headers) } else { headers };
+        let id = self.new_task_id();
+        row.job_task = is_job.then_some(row.job_task.unwrap_or(id));
+        let kind = WorkflowTaskKind::Deliver(StepTask {
+            run: self.id,
+            step_ref,
+            depth: self.spec.depth,
+            version,
+            cancels: None,
+            job_task: row.job_task,
+            resumes: row.child_run,
+            retries: self.run.retries,
+            delegation,
+            scheduled_for_ms: self.spec.scheduled_for_ms,
+        });
+        let task = self.new_task(kind, self.now_ms, callback, retry);
+        let payload = self.shard.add_payload(id, 1, payload);
+        self.shard.add(id, &TaskRow { tags, headers, payload, ..task })?;
+        row.task = Some(id);
         Ok(())
     }
 
@@ -280,6 +326,7 @@ impl Driver<'_, '_, '_> {
         if let Some(step_task) = task.kind.step_task()
             && must_cancel
         {
+            // The cancellation task is a copy of the delivery task, so it goes to the same place.
             let kind = TaskKind::Run(Box::new(WorkflowTaskKind::Deliver(StepTask {
                 cancels: Some((id, cursor.attempt)),
                 ..step_task

@@ -1,5 +1,9 @@
 //! Hedging: sends a copy of a request to another node while the first node is silent. A busy node
 //! can look the same, so the copies have a budget.
+//!
+//! Hedging starts when a node's [`Connection`] reports it as unresponsive. The node is *replaced*
+//! once a newer shard map shows that other nodes lead all shards. It *seems gone* if it is replaced
+//! or, when the map does not know its address, if it has been silent for [`LONG_SILENCE`].
 
 use std::mem;
 use std::sync::Arc;
@@ -25,7 +29,7 @@ use crate::link::dial_address;
 const HEDGES_MAX: usize = 2;
 /// The hedge budget is a token bucket, kept as the time at which it is full. It gains one token per
 /// this interval, and a tenth of one for each prompt response.
-const HEDGE_TOKEN: Duration = Duration::from_secs(1);
+const TOKEN_INTERVAL: Duration = Duration::from_secs(1);
 const HEDGE_TOKENS_MAX: u32 = 20;
 /// Silence after the probe beyond which a node is more likely gone than busy.
 const LONG_SILENCE: Duration = Duration::from_secs(1);
@@ -34,6 +38,8 @@ impl Router {
     /// Waits for the response to `sent`. If its node becomes unresponsive and the request is safe
     /// to repeat, also sends a copy to another node, and updates `connection` and `sent` to the
     /// copy. Returns the result of the latest attempt, unless an earlier one is executed first.
+    ///
+    /// Sets `unknown_outcome` if another attempt of a write may have been executed.
     pub(super) async fn hedge(
         self: &Arc<Self>,
         connection: &mut Arc<Connection>,
@@ -45,17 +51,18 @@ impl Router {
         let is_repeatable = may_hedge(&sent.payload) || sent.unique_id.is_some();
         let mut hedges_left = if is_repeatable { HEDGES_MAX } else { 0 };
         let first_connection = connection.clone();
-        let mut earlier_attempts = FuturesUnordered::<oneshot::Receiver<TimedResponse>>::new();
+        let mut unanswered_attempts = FuturesUnordered::<oneshot::Receiver<TimedResponse>>::new();
         let received = loop {
-            let next = tokio::select! {
+            let other_connection = tokio::select! {
                 biased;
                 received = &mut sent.response => break received.unwrap_or_else(|_| closed()),
-                Some(Ok(received)) = earlier_attempts.next() => {
-                    match received.0.as_ref().map_or(Execution::Unknown, execution_of) {
+                Some(Ok(received)) = unanswered_attempts.next() => {
+                    let (result, _) = &*received;
+                    match result.as_ref().map_or(Execution::Unknown, execution_of) {
                         Execution::Executed => {
-                            // The latest attempt is left without a response, like an earlier one.
+                            // Count the latest attempt among those that have no response.
                             let latest = mem::replace(&mut sent.response, oneshot::channel().1);
-                            earlier_attempts.push(latest);
+                            unanswered_attempts.push(latest);
                             break received;
                         }
                         Execution::Unknown if effect.is_write() => {
@@ -65,19 +72,20 @@ impl Router {
                     }
                     continue;
                 }
-                next = self.hedge_connection(connection, &sent.payload, hedges_left, deadline) => {
+                next = self.wait_to_hedge(connection, &sent.payload, hedges_left, deadline) => {
                     next
                 }
             };
             mark_repeat(sent);
-            if let Ok(copy) = next.send_with_id(sent.payload.clone(), sent.unique_id.clone(), None)
+            if let Ok(copy) =
+                other_connection.send_with_id(sent.payload.clone(), sent.unique_id.clone(), None)
             {
                 hedges_left -= 1;
-                earlier_attempts.push(mem::replace(sent, copy).response);
-                *connection = next;
+                unanswered_attempts.push(mem::replace(sent, copy).response);
+                *connection = other_connection;
             }
         };
-        if effect.is_write() && !earlier_attempts.is_empty() {
+        if effect.is_write() && !unanswered_attempts.is_empty() {
             *unknown_outcome = Some(Err(first_connection.lost("the node is not responding")));
         }
         received
@@ -87,7 +95,7 @@ impl Router {
     /// connection. The node may only be busy, so a copy costs a token, unless it goes to a new
     /// leader, or is the first copy and the node seems gone. If no copies are left, closes
     /// `current` once its node is gone, which ends the attempt.
-    async fn hedge_connection(
+    async fn wait_to_hedge(
         self: &Arc<Self>,
         current: &Arc<Connection>,
         payload: &Payload,
@@ -98,21 +106,16 @@ impl Router {
         loop {
             current.wait_until_unresponsive().await;
             let map = self.cached_map().expect("the request was routed with a map");
-            // Whether a newer map shows other leaders for all shards. `None` if the map lacks this
-            // address, as with a load balancer.
+            // `None` if the map lacks this address, as with a load balancer.
             let is_replaced = map
                 .is_led_without(current.address())
-                .map(|is_replaced| is_replaced && map.fetched_at > started_at);
+                .map(|others_lead| others_lead && map.fetched_at > started_at);
             let is_long_silent = current.is_silent(LONG_SILENCE);
             let seems_gone = is_replaced.unwrap_or(is_long_silent);
-            let needs_no_token = hedges_left == HEDGES_MAX && seems_gone;
+            let is_first_copy = hedges_left == HEDGES_MAX;
             if hedges_left == 0 && is_replaced == Some(true) && is_long_silent {
-                // A node that is busy with this very request still responds on a new connection.
-                let dialing = Box::pin(dial_address(current.address(), &self.options, false));
-                match tokio::time::timeout(2 * self.options.probe_delay(), dialing).await {
-                    Ok(Ok(probe)) => probe.close(ClientError::Closed),
-                    _ => current.close(current.lost("the node is not responding")),
-                }
+                self.close_if_unreachable(current).await;
+                // The attempt now ends with its response, the closed connection or the timeout.
                 return std::future::pending().await;
             }
             let may_copy = hedges_left > 0
@@ -121,7 +124,7 @@ impl Router {
                     Route::Shard(shard) if !current.session().forwards => {
                         map.leader(shard).is_some_and(|leader| leader != current.address())
                     }
-                    _ => needs_no_token || self.take_hedge_token(),
+                    _ => (is_first_copy && seems_gone) || self.take_hedge_token(),
                 };
             if may_copy
                 && let Ok(next) = self.connection(payload, deadline).await
@@ -134,13 +137,23 @@ impl Router {
         }
     }
 
+    /// Closes `connection` unless its node accepts a new one, as a node does that is only busy with
+    /// this very request.
+    async fn close_if_unreachable(&self, connection: &Arc<Connection>) {
+        let dialing = Box::pin(dial_address(connection.address(), &self.options, false));
+        match tokio::time::timeout(2 * self.options.probe_delay(), dialing).await {
+            Ok(Ok(probe)) => probe.close(ClientError::Closed),
+            _ => connection.close(connection.lost("the node is not responding")),
+        }
+    }
+
     fn take_hedge_token(&self) -> bool {
         let now = Instant::now();
         let mut full_at = self.budget_full_at.lock();
-        let next = now.max(*full_at) + HEDGE_TOKEN;
-        let has_token = next <= now + HEDGE_TOKEN * HEDGE_TOKENS_MAX;
+        let full_at_if_taken = now.max(*full_at) + TOKEN_INTERVAL;
+        let has_token = full_at_if_taken <= now + TOKEN_INTERVAL * HEDGE_TOKENS_MAX;
         if has_token {
-            *full_at = next;
+            *full_at = full_at_if_taken;
         }
         has_token
     }
@@ -148,7 +161,7 @@ impl Router {
     /// Adds a tenth of a token to the hedge budget.
     pub(super) fn record_prompt_response(&self, sent_at: Instant) {
         let mut full_at = self.budget_full_at.lock();
-        *full_at = sent_at.max(*full_at - HEDGE_TOKEN / 10);
+        *full_at = sent_at.max(*full_at - TOKEN_INTERVAL / 10);
     }
 }
 

@@ -37,6 +37,9 @@ impl Router {
 
     /// Returns the last response, and the result of an earlier attempt whose outcome is unknown, if
     /// any.
+    ///
+    /// No attempt starts after `deadline`. For a long poll, the time that its attempts take extends
+    /// the deadline, by at most the poll's wait time.
     pub(super) async fn retry_loop(
         self: &Arc<Self>,
         first_attempt: (Arc<Connection>, Sent),
@@ -44,37 +47,39 @@ impl Router {
         mut unknown_outcome: Option<ResponseResult>,
     ) -> (ResponseResult, Option<ResponseResult>) {
         let (mut connection, mut sent) = first_attempt;
-        let wait = long_poll::wait_time(&sent.payload);
-        let deadline_max = deadline + wait;
+        let poll_wait = long_poll::wait_time(&sent.payload);
+        let deadline_max = deadline + poll_wait;
         let mut retry_backoff = new_backoff();
-        let mut redirected = false;
+        let mut was_redirected = false;
         let mut expired_sessions = 0;
         loop {
             let sent_at = Instant::now();
             // Most responses arrive before this timer, and so cost nothing for hedging.
             let hedge_at = deadline.min(sent_at + self.options.probe_delay());
             let received = match timeout_at(hedge_at, &mut sent.response).await {
-                Ok(received) => Ok(received.unwrap_or_else(|_| closed())),
+                Ok(received) => Some(received.unwrap_or_else(|_| closed())),
                 Err(_) => {
                     let hedged =
                         self.hedge(&mut connection, &mut sent, &mut unknown_outcome, deadline_max);
-                    timeout_at(deadline_max + wait, Box::pin(hedged)).await
+                    // An attempt that starts at the latest deadline may still wait for `poll_wait`.
+                    timeout_at(deadline_max + poll_wait, Box::pin(hedged)).await.ok()
                 }
             };
-            let Ok(received) = received else {
-                let after = self.options.request_timeout + wait;
+            let Some(received) = received else {
+                let after = self.options.request_timeout + poll_wait;
                 return (Err(ClientError::Timeout { after }), unknown_outcome);
             };
             // Extend the deadline so that a failover late in a long poll leaves as much time to
             // retry as an early one.
             deadline = deadline_max.min(deadline + sent_at.elapsed());
             let (response, received_at) = *received;
-            let decision = RetryDecision::after_attempt(&sent, &response);
-            match decision {
+            match RetryDecision::after_attempt(&sent, &response) {
                 RetryDecision::Final => {
                     if received_at < hedge_at {
                         self.record_prompt_response(sent_at);
                     }
+                    // Nodes recognize a repeated request ID. A rejection that is based on stored
+                    // state therefore also holds for the earlier attempts.
                     let resolves_unknown = sent.unique_id.is_some() && depends_on_state(&response);
                     return (response, unknown_outcome.filter(|_| !resolves_unknown));
                 }
@@ -93,32 +98,37 @@ impl Router {
                 RetryDecision::Redirected(detail) => {
                     self.follow_redirect(
                         &detail,
-                        redirected,
+                        was_redirected,
                         sent_at,
                         &mut retry_backoff,
                         deadline,
                     )
                     .await;
-                    redirected = true;
+                    was_redirected = true;
                 }
                 RetryDecision::Resend => {
                     // The node responded but could not confirm the write. It may be unable to
                     // receive from its peers, and would then fail every resend too.
                     if response.is_ok() {
-                        self.switch_node(received_at.min(sent_at + wait));
+                        self.switch_node(received_at.min(sent_at + poll_wait));
                     }
                     unknown_outcome = effect(&sent.payload).is_write().then(|| response.clone());
                     mark_repeat(&mut sent);
                     back_off(&mut retry_backoff, None, deadline).await;
                     self.refresh_map(sent_at, deadline).await;
                 }
-                decision => {
+                decision @ (RetryDecision::RenewSession | RetryDecision::Overloaded { .. }) => {
                     let attempt = (&connection, &sent);
-                    let expired = &mut expired_sessions;
-                    match self
-                        .prepare_retry(decision, received_at, attempt, expired, deadline)
-                        .await
-                    {
+                    let should_resend = self
+                        .prepare_retry(
+                            decision,
+                            received_at,
+                            attempt,
+                            &mut expired_sessions,
+                            deadline,
+                        )
+                        .await;
+                    match should_resend {
                         Ok(true) => {}
                         Ok(false) => return (response, unknown_outcome),
                         Err(error) => return (Err(error), unknown_outcome),

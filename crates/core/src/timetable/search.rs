@@ -20,6 +20,10 @@ use crate::InstantMs;
 
 /// The cost of looking up an offset period, in steps.
 const PERIOD_LOOKUP_COST: i64 = 40;
+/// Counting the matches in a part of a day costs as much as this many skips, plus one for every
+/// [`COUNTED_SECONDS_PER_SKIP`].
+const COUNT_BASE_SKIPS: i64 = 4;
+const COUNTED_SECONDS_PER_SKIP: i64 = 120;
 /// The longest DST gap, in seconds, for which a skipped fixed time of day is shifted to the gap's
 /// end. A longer gap means that the zone moved across the date line.
 const SHIFTED_GAP_MAX: i64 = 3 * 3_600;
@@ -295,41 +299,48 @@ impl<'a> Search<'a> {
     /// Counts the due times after the due time `due_ms`, as far ahead as is possible without
     /// visiting each one. Returns the count and the end of the counted range, which is at most
     /// `until_ms`.
+    ///
+    /// The range ends before anything else could add or remove a due time. It is empty if the
+    /// caller must visit the next due time itself.
     pub fn count_following(&mut self, due_ms: InstantMs, until_ms: InstantMs) -> (u64, InstantMs) {
+        let empty_range = (0, due_ms);
         if !self.excluded_schedules.is_empty() {
-            return (0, due_ms);
+            return empty_range;
         }
         let rules = self.rules;
         let second = second_of(due_ms);
-        let (times, end) = self.times_at(second);
+        let (times, times_end) = self.times_at(second);
         let local_time = second + self.period_at(second).offset;
         let midnight = second - local_time.rem_euclid(DAY);
+        // The patterns and the exclusions that apply to this local day.
         let (day_matches, _) = times.day(local_time.div_euclid(DAY));
         self.steps_left -= times.cost();
         let until_ms = until_ms.min(rules.end_ms);
-        let day_end_ms = until_ms.min(ms_of(end.min(midnight + DAY)) - 1);
+        // `day_matches` holds until the next midnight, and `times` until `times_end`.
+        let day_end_ms = until_ms.min(ms_of(times_end.min(midnight + DAY)) - 1);
 
-        // A single interval, without cron patterns or exclusions that day, is counted by division.
-        if let ([], &[(interval_ms, phase_ms)], 0) =
-            (&rules.patterns[..], &rules.intervals[..], day_matches.except)
-        {
+        if rules.patterns.is_empty() {
+            // Only a single interval, on a day without exclusions, can be counted by division.
+            let &[(interval_ms, phase_ms)] = &rules.intervals[..] else { return empty_range };
+            if day_matches.except != 0 {
+                return empty_range;
+            }
             let last_ms = if self.except.has_local_times() { day_end_ms } else { until_ms };
             let last_ms = last_ms.min(rules.next_explicit(due_ms + 1) - 1);
-            let up_to = |at_ms| (at_ms + interval_ms - phase_ms) / interval_ms;
-            return (up_to(last_ms) - up_to(due_ms), last_ms);
+            let count_up_to = |at_ms: InstantMs| (at_ms + interval_ms - phase_ms) / interval_ms;
+            return (count_up_to(last_ms) - count_up_to(due_ms), last_ms);
         }
-        if rules.patterns.is_empty() {
-            return (0, due_ms);
-        }
-        // Count the patterns' matches until the day ends or the next absolute time comes.
+
+        // Count the patterns' matches until the day ends, or an explicit or interval time comes.
         let last_ms = day_end_ms.min(rules.next_absolute(due_ms + 1) - 1);
         let from = second + 1 - midnight;
         let to = second_of(last_ms) + 1 - midnight;
-        let count =
-            self.counts.entry((day_matches, times.patterns.len(), from, to)).or_insert_with(|| {
-                self.steps_left -= times.cost() * (4 + (to - from) / 120);
-                times.count(day_matches, from..to)
-            });
+        let cache_key = (day_matches, times.patterns.len(), from, to);
+        let count = self.counts.entry(cache_key).or_insert_with(|| {
+            let skips = COUNT_BASE_SKIPS + (to - from) / COUNTED_SECONDS_PER_SKIP;
+            self.steps_left -= times.cost() * skips;
+            times.count(day_matches, from..to)
+        });
         (*count, last_ms)
     }
 }
