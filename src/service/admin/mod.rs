@@ -180,7 +180,8 @@ pub(crate) fn parse_grants(
 ) -> Result<Grants, Problem> {
     let mut grants = Grants::default();
     for text in roles {
-        let ScopedRole { role, scope } = text.parse()?;
+        let ScopedRole { role, scope } =
+            text.parse::<ScopedRole>().map_err(|error| error.in_field("roles"))?;
         let namespace = match scope {
             RoleScope::Current => Some(session.caller.owner.namespace),
             RoleScope::Namespace(name) => {

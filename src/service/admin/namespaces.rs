@@ -114,9 +114,12 @@ fn valid_networks(networks: Vec<String>) -> Result<Vec<String>, Invalid> {
 }
 
 fn retry_defaults(defaults: &proto::RetryDefaults) -> Result<NamespaceRetry, Invalid> {
+    let convert = |field, policy: Option<&proto::RetryPolicy>| {
+        policy.map(retry_from).transpose().map_err(|error| error.rename("retry", field))
+    };
     Ok(NamespaceRetry {
-        callback: defaults.callbacks.as_ref().map(retry_from).transpose()?,
-        job: defaults.jobs.as_ref().map(retry_from).transpose()?,
+        callback: convert("retry.callbacks", defaults.callbacks.as_ref())?,
+        job: convert("retry.jobs", defaults.jobs.as_ref())?,
     })
 }
 

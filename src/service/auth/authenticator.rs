@@ -18,6 +18,7 @@ use boomerang_base::certs::contents::CertIdentity;
 use boomerang_core::locks::Mutex;
 use boomerang_core::{
     ClientId, ClientLimits, ClientNumber, Grants, InstantMs, Invalid, NamespaceName, Policy,
+    check_limit,
 };
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
@@ -81,10 +82,6 @@ pub enum AuthError {
          checked"
     )]
     TooManyFailures(Duration),
-    #[error("password: {0} bytes, the limit is {PASSWORD_BYTES_MAX}")]
-    PasswordTooLong(usize),
-    #[error("password: is empty")]
-    PasswordEmpty,
     #[error(transparent)]
     Invalid(#[from] Invalid),
     #[error(transparent)]
@@ -294,9 +291,7 @@ impl Authenticator {
         if cert.is_some_and(|cert| cert.expires_at_ms <= now_ms) {
             return Err(AuthError::CertificateExpired);
         }
-        if handshake.password.len() > PASSWORD_BYTES_MAX {
-            return Err(AuthError::PasswordTooLong(handshake.password.len()));
-        }
+        check_limit("password", handshake.password.len(), PASSWORD_BYTES_MAX, "bytes")?;
         if cert.is_none() && claimed.client().is_some() {
             // This rejects most of a flood of guesses without reading the store.
             self.failures.lock().check(from, claimed.client(), now_ms)?;
@@ -383,11 +378,9 @@ impl Authenticator {
     /// The hash to store for a new password.
     pub async fn hash(&self, holder: Holder, password: String) -> Result<String, AuthError> {
         if password.is_empty() {
-            return Err(AuthError::PasswordEmpty);
+            return Err(Invalid::new("password", "is empty").into());
         }
-        if password.len() > PASSWORD_BYTES_MAX {
-            return Err(AuthError::PasswordTooLong(password.len()));
-        }
+        check_limit("password", password.len(), PASSWORD_BYTES_MAX, "bytes")?;
         let pool = &self.passwords.pool;
         Ok(pool.hash(pool.admit(holder, HASH_WAIT).await?, password).await?)
     }
@@ -480,9 +473,7 @@ impl From<AuthError> for Problem {
             | AuthError::CertificateExpired
             | AuthError::NoRole(_)
             | AuthError::NoRoleIn(..) => Code::Unauthorized,
-            AuthError::PasswordTooLong(_) | AuthError::PasswordEmpty | AuthError::Invalid(_) => {
-                Code::InvalidRequest
-            }
+            AuthError::Invalid(invalid) => return invalid.into(),
             AuthError::Store(_) => Code::Failed,
             AuthError::Busy(_) | AuthError::LeaderUnreachable | AuthError::TooManyFailures(_) => {
                 Code::Overloaded

@@ -67,7 +67,7 @@ pub(crate) fn job_from_proto(
         return Err(Problem::invalid("key", reason));
     }
     let on_conflict = common::on_conflict(job.on_conflict, &key)?;
-    let resources = resources_from_proto(job.resources)?;
+    let resources = resources_from_proto("resources", job.resources)?;
     if queue.ordered && resources != Resources::default() {
         return Err(ordered_conflict("resources"));
     }
@@ -291,14 +291,12 @@ pub(crate) fn correlation_id(id: ItemId, job: &JobRow) -> String {
 
 /// Converts and validates resources. Their labels have the same limits as task labels.
 pub(crate) fn resources_from_proto(
+    field: &str,
     message: Option<proto::Resources>,
 ) -> Result<Resources, Invalid> {
     let proto::Resources { cpu_millis, memory_bytes, labels } = message.unwrap_or_default();
-    Ok(Resources {
-        cpu_millis,
-        memory_bytes,
-        labels: Tags::new("", labels)?.labels().iter().cloned().collect(),
-    })
+    let tags = Tags::new("", labels).map_err(|error| error.within(field))?;
+    Ok(Resources { cpu_millis, memory_bytes, labels: tags.labels().iter().cloned().collect() })
 }
 
 pub(crate) fn resources_to_proto(resources: Resources) -> proto::Resources {

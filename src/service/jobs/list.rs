@@ -106,8 +106,10 @@ pub(super) fn scan(
         .transpose()?;
     let task: Option<ItemId> =
         (!request.task_id.is_empty()).then(|| request.task_id.parse()).transpose()?;
-    let parent: Option<ItemId> =
-        (!request.parent.is_empty()).then(|| request.parent.parse()).transpose()?;
+    let parent: Option<ItemId> = (!request.parent.is_empty())
+        .then(|| request.parent.parse::<ItemId>())
+        .transpose()
+        .map_err(|error| error.in_field("parent"))?;
     let cause = (!request.cause.is_empty()).then(|| cause_of(&request.cause));
     let has_state = |state: job::State| {
         [job::State::Any, state].contains(&request.state())

@@ -249,8 +249,8 @@ pub(crate) async fn claim(
 ) -> Result<PartitionResponse, Problem> {
     let offer = WorkerOffer {
         worker: request.worker_id.parse()?,
-        free: resources_from_proto(request.free)?,
-        capacity: resources_from_proto(request.capacity)?,
+        free: resources_from_proto("free", request.free)?,
+        capacity: resources_from_proto("capacity", request.capacity)?,
         handlers: Handlers(request.handlers.into()),
     };
     let received_at = Instant::now();

@@ -195,7 +195,8 @@ pub(crate) async fn poll(
     }
     let queues =
         request.queues.iter().map(|name| name.parse()).collect::<Result<Vec<QueueName>, _>>()?;
-    let reported_free = request.free.map(|free| resources_from_proto(Some(free))).transpose()?;
+    let reported_free =
+        request.free.map(|free| resources_from_proto("free", Some(free))).transpose()?;
     let owner = session.caller.owner;
     let received_at = Instant::now();
     let mut changes = service.tracker.registry_changes(owner.namespace);

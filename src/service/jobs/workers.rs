@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use boomerang_base::events::{EventTarget, EventType};
-use boomerang_core::{GroupId, NamespaceId, QueueName, WorkerId};
+use boomerang_core::{GroupId, Invalid, NamespaceId, QueueName, WorkerId};
 use boomerang_schema::keys::Key;
 use boomerang_schema::rows::jobs::{Drain, WorkerLoad, WorkerProfile, WorkerRow};
 use boomerang_schema::{StoreError, table};
@@ -174,9 +174,10 @@ fn profile_from_proto(profile: proto::WorkerProfile) -> Result<WorkerProfile, Pr
         100..=600_000 => heartbeat_interval_ms,
         _ => return Err(Problem::invalid("heartbeat_interval_ms", "must be from 100 to 600000")),
     };
-    let queues = queues.iter().map(|name| name.parse()).collect::<Result<_, _>>()?;
+    let queues = queues.iter().map(|name| name.parse()).collect::<Result<_, Invalid>>();
+    let queues = queues.map_err(|error| error.in_field("queues"))?;
     Ok(WorkerProfile {
-        capacity: resources_from_proto(capacity)?,
+        capacity: resources_from_proto("capacity", capacity)?,
         slots,
         version,
         host,

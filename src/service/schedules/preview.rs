@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use boomerang_core::timetable::bundled_version;
 use boomerang_core::{InstantMs, Invalid, Permission, Recurrence};
+use boomerang_dispatch::propose::calendar::PlanError;
 use boomerang_schema::rows::schedules::{AnchoredTimetable, StoredTimetable, TimetableCursor};
 use boomerang_wire::convert::{preview_count, preview_to, recurrence_from, timetable_from};
 use boomerang_wire::proto::{
@@ -56,7 +57,11 @@ pub(crate) async fn preview(
             .and_then(|(_, timing)| timing.wall_done);
         let compiled = compiled.with_last_wall_time(last_wall_time);
         let viewer =
-            (!viewer_zone.is_empty()).then(|| calendar.zone(&viewer_zone, &version)).transpose()?;
+            (!viewer_zone.is_empty()).then(|| calendar.zone(&viewer_zone, &version)).transpose();
+        let viewer = viewer.map_err(|error| match error {
+            PlanError::Invalid(invalid) => invalid.in_field("viewer_zone").into(),
+            error => error,
+        })?;
         let AnchoredTimetable { timetable, seed, .. } = &stored.own;
         let occurrences_used = task_progress.as_ref().filter(|_| timetable.count.is_some()).map_or(
             0,

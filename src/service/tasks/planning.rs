@@ -68,7 +68,7 @@ pub(crate) async fn first_plan(
         .evaluate(owner.namespace, is_costly, || compiled.first(now_ms))
         .await?;
     let min_interval_ms = limits.interval_min_ms;
-    limits.check_due(due_ms, now_ms)?;
+    limits.check_due(due_ms, now_ms).map_err(|error| error.in_field("timetable"))?;
     let gap_ms = compiled.interval_min_ms(now_ms);
     if let Some(apart_ms) = gap_ms.filter(|apart_ms| *apart_ms < min_interval_ms) {
         return Err(Problem::invalid(

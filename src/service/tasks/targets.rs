@@ -1,7 +1,7 @@
 //! Builds and validates what a task sends to a queue or a workflow. [`crate::targets`] sends it.
 
 use boomerang_core::{Callback, Headers, Invalid, QueueName, Tags};
-use boomerang_wire::convert::job_from_payload;
+use boomerang_wire::convert::{has_job_payload, job_from_payload};
 use boomerang_wire::proto::NewJob;
 use boomerang_workflow::Json;
 use bytes::Bytes;
@@ -29,7 +29,9 @@ pub(crate) fn check(
     let (queue, job) = build_job(callback, payload, headers, tags, "key".to_owned())?;
     let settings =
         queues::settings(node, session.caller.owner.namespace, &queue)?.unwrap_or_default();
-    job_from_proto(node, session, &settings, job).map(drop)
+    let checked = job_from_proto(node, session, &settings, job).map(drop);
+    // Without a `job`, the job is made from the task's own fields.
+    if has_job_payload(headers) { checked.map_err(|error| error.within("job")) } else { checked }
 }
 
 pub(crate) fn build_job(

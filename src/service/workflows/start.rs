@@ -132,7 +132,8 @@ async fn validate(
                 limit: concurrency.limit,
             }
         });
-    let tags = Tags::new(&request.run_name, request.labels.clone())?;
+    let tags = Tags::new(&request.run_name, request.labels.clone())
+        .map_err(|error| error.rename("name", "run_name"))?;
     let delay_ms = (request.delay_ms > 0).then_some(request.delay_ms);
     let due = service.node.due(session, delay_ms, request.due_ms)?.unwrap_or_default();
     let key = validate_key(session.caller.owner, &workflow, request, concurrency_limit.as_ref())?;

@@ -175,3 +175,40 @@ pub async fn errors_keep_the_callers_names(nodes: &Nodes<'_>) {
         }
     }
 }
+
+/// Each of these values is checked by a function that also serves a field with another name.
+pub async fn shared_checks_name_the_field_that_was_sent(nodes: &Nodes<'_>) {
+    let workflow = json!({"steps": [{"id": "a", "sleep": "1s"}]});
+    nodes.call(Method::PUT, "/v1/workflows/w", workflow, 201).await;
+    let cron = "0 0 1 1 *";
+    let resources = json!({"labels": {"a": "\n"}});
+    let far = "2099-01-01T00:00:00Z";
+    for (route, body, field) in [
+        ("POST /v1/runs", json!({"workflow": "w", "name": "a\n"}), "name"),
+        ("POST /v1/jobs", json!({"resources": resources}), "resources.labels"),
+        ("POST /v1/jobs/cancel", json!({"filter": {"parent": "x"}}), "filter.parent"),
+        ("POST /v1/jobs/cancel", json!({"filter": {"worker_id": ""}}), "filter.worker_id"),
+        ("POST /v1/schedules/preview", json!({"cron": cron, "viewer_zone": "X/Y"}), "viewer_zone"),
+        ("PUT /v1/schedules/s", json!({"cron": cron, "job": {"priority": 50}}), "job.priority"),
+        ("PUT /v1/schedules/s", json!({"cron": cron, "job": {}, "start": far}), "cron"),
+        ("PUT /v1/schedules/s", json!({"cron": cron, "workflow": {"name": "x"}}), "workflow.name"),
+        ("PUT /v1/workers/w", json!({"queues": ["a b"]}), "queues"),
+        ("PUT /v1/workers/a%20b", json!({"queues": ["q"]}), "id"),
+        ("PUT /v1/clients/c", json!({"password": "long enough", "roles": ["boss"]}), "roles"),
+        ("PUT /v1/clients/c", json!({"password": "", "roles": ["viewer"]}), "password"),
+        (
+            "PUT /v1/namespaces/n",
+            json!({"retry": {"jobs": {"attempts": 5000}}}),
+            "retry.jobs.attempts",
+        ),
+        (
+            "PUT /v1/destinations/d",
+            json!({"url": "nats://127.0.0.1:9/x", "secrets": ["a"]}),
+            "secrets",
+        ),
+    ] {
+        let (method, path) = route.split_once(' ').unwrap();
+        let problem = nodes.call(method.parse().unwrap(), path, body, 400).await;
+        assert_eq!(problem["field"], field, "{route}: {problem}");
+    }
+}

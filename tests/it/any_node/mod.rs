@@ -151,6 +151,7 @@ async fn run_job_and_workflow_checks(all: &[NodeProcess]) -> Vec<&'static str> {
         workflows::events_and_tasks_start_runs,
         workflows::invalid_workflows_and_run_actions_are_rejected,
         invalid_input::errors_keep_the_callers_names,
+        invalid_input::shared_checks_name_the_field_that_was_sent,
         grpc::grpc_workflow_runs,
         tools::rust_client_passes_top_level_scenarios,
     )

@@ -12,7 +12,6 @@ pub(crate) const COMMON: Renames = &[
     ("node_id", "id"),
     ("run_id", "id"),
     ("task_id", "id"),
-    ("worker_id", "id"),
 ];
 
 /// The exceptions to [`COMMON`] and to the removal of `_ms`, by the name of the request.
@@ -108,6 +107,7 @@ pub(crate) const BY_REQUEST: &[(&str, Renames)] = &[
             ("timetable.zone", "zone"),
         ],
     ),
+    ("DrainWorkerRequest", &[("worker_id", "id")]),
     ("GetTaskRequest", &[("history_limit", "limit"), ("history_token", "cursor")]),
     (
         "GroupDeadLettersRequest",
@@ -120,11 +120,8 @@ pub(crate) const BY_REQUEST: &[(&str, Renames)] = &[
             ("task_id", "task"),
         ],
     ),
-    (
-        "GroupJobFailuresRequest",
-        &[("labels", "label"), ("task_id", "task"), ("worker_id", "worker_id")],
-    ),
-    ("HeartbeatWorkerRequest", &[("job_ids", "jobs")]),
+    ("GroupJobFailuresRequest", &[("labels", "label"), ("task_id", "task")]),
+    ("HeartbeatWorkerRequest", &[("job_ids", "jobs"), ("worker_id", "id")]),
     (
         "ListDeadLettersRequest",
         &[
@@ -137,7 +134,7 @@ pub(crate) const BY_REQUEST: &[(&str, Renames)] = &[
         ],
     ),
     ("ListEventsRequest", &[("kinds", "event"), ("labels", "label"), ("task_id", "task")]),
-    ("ListJobsRequest", &[("labels", "label"), ("task_id", "task"), ("worker_id", "worker_id")]),
+    ("ListJobsRequest", &[("labels", "label"), ("task_id", "task")]),
     ("ListRunStepsRequest", &[("with_outputs", "outputs")]),
     ("ListRunsRequest", &[("labels", "label")]),
     (
@@ -150,7 +147,7 @@ pub(crate) const BY_REQUEST: &[(&str, Renames)] = &[
             ("scheduled_before", "due_before"),
         ],
     ),
-    ("PollQueuesRequest", &[("worker_id", "worker_id")]),
+    ("ListWorkersRequest", &[("worker_id", "id")]),
     (
         "PreviewScheduleRequest",
         &[
@@ -239,7 +236,6 @@ pub(crate) const BY_REQUEST: &[(&str, Renames)] = &[
             ("scheduled_after", "due_after"),
             ("scheduled_before", "due_before"),
             ("task_id", "task"),
-            ("worker_id", "worker_id"),
         ],
     ),
     (

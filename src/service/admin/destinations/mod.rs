@@ -133,8 +133,12 @@ fn validate(
     request: &PutDestinationRequest,
 ) -> Result<DestinationRow, Problem> {
     // A destination has a callback's fields at the top level.
-    let requested = parse(request)
-        .map_err(|error| error.rename("callback.endpoint", "url").rename("callback", ""))?;
+    let requested = parse(request).map_err(|error| {
+        error
+            .rename("callback.endpoint", "url")
+            .rename("callback.secret", "secrets")
+            .rename("callback", "")
+    })?;
     if let Some(url) = broker_url(&requested.callback) {
         let options = broker_options(&requested.callback);
         broker::validate(node.config.brokers.as_deref(), &url, &options)?;

@@ -40,11 +40,20 @@ pub fn module(api: &Api) -> String {
     )
 }
 
-/// The conventions, and the fields that an `{id}` in a route stands for.
-fn common_renames(api: &Api) -> BTreeMap<String, String> {
+/// The fields that an `{id}` in a route stands for.
+fn id_renames(api: &Api) -> impl Iterator<Item = Rename> {
     let paths = api.types.iter().filter(|it| it.location == Location::Path);
     let ids = paths.flat_map(|path| api.fields(path)).filter(|field| field.name == "id");
-    let ids = ids.filter_map(|field| Some((field.options.text("from")?, field.name)));
+    ids.filter_map(|field| Some((field.options.text("from")?, field.name)))
+}
+
+/// The conventions and the IDs. A name that REST also uses is left out, because the errors of
+/// REST's own validation are translated with this table too.
+fn common_renames(api: &Api) -> BTreeMap<String, String> {
+    let requests = api.types.iter().filter(|it| it.is_request());
+    let rest_names: BTreeSet<_> =
+        requests.flat_map(|it| api.fields(it)).map(|it| it.name).collect();
+    let ids = id_renames(api).filter(|(from, _)| !rest_names.contains(from));
     let conventions = [("client_id", "client"), ("next_token", "cursor")];
     conventions.into_iter().map(|(from, to)| (from.into(), to.into())).chain(ids).collect()
 }
@@ -68,6 +77,8 @@ fn request_renames(api: &Api, request: &MessageDescriptor) -> BTreeMap<String, S
             renames.extend(target.map(|target| (target.name().to_owned(), field.name)));
         }
     }
+    // For the hand-written handlers, whose parameters are not declared.
+    renames.extend(id_renames(api).filter(|(from, _)| request.get_field_by_name(from).is_some()));
     // Reversed, so that the first entry for a name wins.
     renames.into_iter().rev().collect()
 }
