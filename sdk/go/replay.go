@@ -33,7 +33,7 @@ const (
 	// How long a suspension or a failure waits for another goroutine's next step.
 	quietPeriod = 100 * time.Millisecond
 	// The longest interval at which a pending step is checked while another goroutine runs a step.
-	patienceMax = 30 * time.Second
+	idleWaitMax = 30 * time.Second
 	// On a test node, how long a slow goroutine has to reach its stored steps.
 	replayLinger = 3 * time.Second
 	lingerMargin = 250 * time.Millisecond
@@ -161,7 +161,7 @@ func resolve(
 	if len(open) > 0 {
 		defer l.steps.end(key)
 	}
-	for patience := time.Second; ; patience = min(2*patience, patienceMax) {
+	for timeout := time.Second; ; timeout = min(2*timeout, idleWaitMax) {
 		if len(open) > 0 {
 			if err := l.runOpen(ctx, steps, open, start); err != nil {
 				// An interrupted step can fail with any error.
@@ -173,9 +173,9 @@ func resolve(
 		}
 		if kind == JobStepKindRun {
 			// Only a later attempt can end a pending run, so there is nothing to poll for.
-			patience = forever
+			timeout = forever
 		}
-		if err := l.awaitOthers(steps, open, patience); err != errStillBusy {
+		if err := l.awaitOthers(steps, open, timeout); err != errStillBusy {
 			return steps, err
 		}
 		// Another goroutine's step may be waiting for this one, so ask whether it is still pending.
@@ -188,8 +188,8 @@ func resolve(
 }
 
 // awaitOthers lets the other goroutines go first if one of the steps is pending or has failed. If
-// one is pending, it returns ErrSuspended, or errStillBusy once patience has passed.
-func (l *Lease) awaitOthers(steps []*JobStep, open []*openStep, patience time.Duration) error {
+// one is pending, it returns ErrSuspended, or errStillBusy after the timeout.
+func (l *Lease) awaitOthers(steps []*JobStep, open []*openStep, timeout time.Duration) error {
 	has := func(state JobStepState) bool {
 		return slices.ContainsFunc(steps, func(step *JobStep) bool { return step.State == state })
 	}
@@ -213,7 +213,7 @@ func (l *Lease) awaitOthers(steps []*JobStep, open []*openStep, patience time.Du
 		if s.checkReplay() != nil {
 			linger = max(linger, replayLinger)
 		}
-		if !l.waitUntilIdle(linger, &s.deferredFailures, patience) {
+		if !l.waitUntilIdle(linger, &s.deferredFailures, timeout) {
 			return errStillBusy
 		}
 	} else {
@@ -292,8 +292,8 @@ func (l *Lease) fail(ctx context.Context, open *openStep, err error, retry *Retr
 }
 
 // waitUntilIdle waits until no step has run for quiet, and *failures is 0. It returns false if a
-// step is running after patience. The caller must hold the mutex of the steps.
-func (l *Lease) waitUntilIdle(quiet time.Duration, failures *int, patience time.Duration) bool {
+// step is running after the timeout. The caller must hold the mutex of the steps.
+func (l *Lease) waitUntilIdle(quiet time.Duration, failures *int, timeout time.Duration) bool {
 	s := &l.steps
 	if !bytes.Contains(debug.Stack(), []byte("(*Lease).callHandler(")) {
 		// This is not the handler's own goroutine, so there are several.
@@ -302,7 +302,7 @@ func (l *Lease) waitUntilIdle(quiet time.Duration, failures *int, patience time.
 	started := time.Now()
 	for since := started; s.suspension == nil && !s.closed && l.handlerCtx.Err() == nil; {
 		if len(s.inFlight) > s.parked || *failures > 0 {
-			if time.Since(started) >= patience {
+			if time.Since(started) >= timeout {
 				return false
 			}
 			quiet, since = max(quiet, quietPeriod), time.Now()

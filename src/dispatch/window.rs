@@ -4,7 +4,7 @@
 //! - [`read_ahead`] loads the *timer window* (the tasks that are due soon) from the due-time index
 //!   into the timing wheel.
 //! - [`refill`] serves the namespaces that *overflowed*: they had too many timers, so their further
-//!   tasks were not loaded. It loads those tasks once there is room.
+//!   tasks were not loaded. It loads those tasks once they are under the limit.
 //!
 //! Dispatch may start only after every entry of earlier terms has been applied, which is what
 //! openraft's linearizable read waits for. Loading starts at the beginning of the index, so a new

@@ -138,7 +138,7 @@ impl Totals {
         self.jobs += page.jobs;
     }
 
-    /// Counts those of one shard's `owners` whose namespace has no room for its new dead letters.
+    /// Counts the `owners` of one shard whose namespace would exceed its dead-letter limit.
     fn add_owners_over_limit(&mut self, owners: Vec<OverdueOwner>) {
         let mut namespaces = BTreeMap::<u32, (u64, u64)>::new();
         for owner in &owners {

@@ -135,7 +135,7 @@ impl Pool {
     }
 
     /// Returns the broker's queues, and starts its task if necessary. At [`MAX_CONNECTIONS`], the
-    /// least recently used idle broker makes room.
+    /// least recently used idle broker is disconnected first.
     fn broker(&self, address: &Address) -> Result<Arc<Broker>, PublishError> {
         let mut brokers = self.brokers.lock().unwrap();
         match brokers.get_mut(address) {

@@ -1,7 +1,7 @@
 //! Tests of limits, wait queues and circuit breakers: a randomized simulation of
 //! [`OriginLimiter`] on a virtual clock, and tests of the whole crate with real receivers.
 //!
-//! Several tests use a budget with room for 64 attempts. A sixteenth is reserved for administrators
+//! Several tests use a budget that allows 64 attempts. A sixteenth is reserved for administrators
 //! and an eighth for small holders, so one namespace gets 52. One client gets seven eighths of
 //! that, which is 45.
 

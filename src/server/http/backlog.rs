@@ -97,7 +97,7 @@ impl Backlog {
         }
     }
 
-    /// Makes the request's body report what is read from it. Also returns a guard that counts the
+    /// Wraps the request's body to count the bytes read. Also returns a guard that counts the
     /// stream as open, which must be kept until the response is complete.
     pub fn track(
         shared: &Arc<Mutex<Self>>,
