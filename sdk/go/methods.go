@@ -971,6 +971,7 @@ func (o *JobOptions) applyTo(job *NewJob) {
 	job.OnConflict = cmp.Or(o.OnConflict, job.OnConflict)
 	job.ExpiresAfter = cmp.Or(o.ExpiresAfter, job.ExpiresAfter)
 	job.DeadLetters = cmp.Or(o.DeadLetters, job.DeadLetters)
+	job.FailureHandler = cmp.Or(o.FailureHandler, job.FailureHandler)
 }
 
 // template returns the fields that the job of a schedule can have.
@@ -993,5 +994,6 @@ func (j *NewJob) template() *JobTemplate {
 		ConcurrencyKey: j.ConcurrencyKey,
 		ContentType:    j.ContentType,
 		CorrelationID:  j.CorrelationID,
+		FailureHandler: j.FailureHandler,
 	}
 }

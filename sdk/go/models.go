@@ -645,6 +645,14 @@ type Events struct {
 	Next string `json:"next"`
 }
 
+// FailedJob is a job that has finally failed or was cancelled, as it was at that time.
+type FailedJob struct {
+	JobID string `json:"job_id"`
+	// Either failed or cancelled.
+	State JobState `json:"state"`
+	Error string   `json:"error"`
+}
+
 // GetRunHistoryOptions holds the optional parameters of [Client.GetRunHistory].
 type GetRunHistoryOptions struct {
 	// Page size. Default: 100.
@@ -803,6 +811,10 @@ type Job struct {
 	Parent string `json:"parent,omitzero"`
 	// Absent if the job has made no call.
 	Children *ChildCounts `json:"children,omitzero"`
+	// The handler that runs if the job finally fails or is cancelled.
+	FailureHandler string `json:"failure_handler,omitzero"`
+	// Present if this job runs the failure_handler of another.
+	FailureOf *FailedJob `json:"failure_of,omitzero"`
 	// Most recent progress reported by a heartbeat of any attempt.
 	Progress Value `json:"progress,omitzero"`
 	// Absent until a worker claims the job. Lists omit its result, stack and log_tail.
@@ -1158,6 +1170,9 @@ type JobOptions struct {
 	// Where to send a copy of the job's dead letter. Empty sends none. Default: the queue's
 	// setting.
 	DeadLetters *string `json:"dead_letters,omitzero"`
+	// If the job finally fails or is cancelled, a job with this handler and the same payload is
+	// created in its queue. At most 512 bytes.
+	FailureHandler string `json:"failure_handler,omitzero"`
 }
 
 func (v JobOptions) MarshalJSON() (data []byte, err error) {
@@ -1350,6 +1365,9 @@ type JobTemplate struct {
 	ContentType string `json:"content_type,omitzero"`
 	// An ID of the client's choice that links the task to related work.
 	CorrelationID string `json:"correlation_id,omitzero"`
+	// If the job finally fails or is cancelled, a job with this handler and the same payload is
+	// created in its queue. At most 512 bytes.
+	FailureHandler string `json:"failure_handler,omitzero"`
 }
 
 func (v JobTemplate) MarshalJSON() (data []byte, err error) {
@@ -2007,6 +2025,9 @@ type NewJob struct {
 	// Where to send a copy of the job's dead letter. Empty sends none. Default: the queue's
 	// setting.
 	DeadLetters *string `json:"dead_letters,omitzero"`
+	// If the job finally fails or is cancelled, a job with this handler and the same payload is
+	// created in its queue. At most 512 bytes.
+	FailureHandler string `json:"failure_handler,omitzero"`
 }
 
 func (v NewJob) MarshalJSON() (data []byte, err error) {
@@ -3393,6 +3414,9 @@ type StepJob struct {
 	// concurrency_per_key, rate_limit_per_key and ordered apply to the jobs with the same key. The
 	// key may be at most 256 bytes long.
 	ConcurrencyKey string `json:"concurrency_key,omitzero"`
+	// If the job finally fails or is cancelled, a job with this handler and the same payload is
+	// created in its queue. At most 512 bytes.
+	FailureHandler string `json:"failure_handler,omitzero"`
 	// No attempt starts later than this after the job's first due time. The job then fails with the
 	// class expired. Default: the job never expires.
 	ExpiresAfter time.Duration `json:"expires_after,omitzero"`

@@ -126,6 +126,8 @@ faults! {
     DropResults = "drop-results",
     /// A job that fails for good gets no dead letter.
     DropJobDeadLetter = "drop-job-dead-letter",
+    /// A job that is cancelled does not start its failure handler.
+    SkipFailureHandler = "skip-failure-handler",
     /// A job in an ordered queue loses its place when it is requeued.
     ForgetOrder = "forget-order",
     /// The claims of a concurrency key are not counted against its rate limit.

@@ -31,6 +31,7 @@ pub(crate) const JOB_KEYS: &[&str] = &[
     "concurrency_key",
     "labels",
     "expires_after",
+    "failure_handler",
 ];
 /// The additional keys of a step that runs a command or a container.
 pub(crate) const PROCESS_KEYS: &[&str] = &["env", "working_dir", "user"];
@@ -98,6 +99,7 @@ impl JobTemplate {
             timeout_ms: timeout_ms.unwrap_or(0),
             expires_after_ms: step
                 .or_default("expires_after", |limit| limit.duration(1..=366 * DAY_MS))?,
+            failure_handler: step.or_default("failure_handler", Reader::literal)?,
             ..NewJob::default()
         };
         let kind = ["container", "command"].into_iter().find(|key| step.has(key));

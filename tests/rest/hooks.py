@@ -51,5 +51,5 @@ def filter_failure(context, failure, case, response):
         return False
     if NUMERIC_TIMESTAMP.search(repr((case.query, case.body))):
         return False
-    is_batch = case.path in ("/v1/tasks/batch", "/v1/jobs/steps", "/v1/workers/{id}/report")
+    is_batch = case.path in ("/v1/tasks/batch", "/v1/jobs/steps", "/v1/jobs/heartbeats", "/v1/workers/{id}/report")
     return not (is_batch and any("problem" in result for result in response.json()["results"]))

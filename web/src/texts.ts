@@ -316,6 +316,8 @@ export const t = {
         .join(", "),
     onlySuspensions: "No attempt has failed so far.",
     parent: "Parent job",
+    failureHandler: "Failure handler",
+    failureOf: "Handles the failure of",
     showChildren: "Also list child jobs",
     showSuspensions: (count: number) => `Show ${plural(count, "suspension")}`,
     pending: "Pending",

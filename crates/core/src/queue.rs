@@ -10,11 +10,26 @@ use super::name::{check_name, name};
 use super::{ClaimLimits, Invalid, NamespaceId, RateShare, Retry, SLOTS, Slot};
 
 const DAY_MS: u64 = 24 * 3_600_000;
+const TRANSIENT_KEEP_MS: u64 = 60_000;
 
 name!(
     /// Name of a queue within its namespace. See [`check_name`].
     QueueName, |text| check_name("queue", text)
 );
+
+impl QueueName {
+    /// Whether the queue's jobs are worthless once they are late or done, like the messages of a
+    /// broadcast. Their expiry is no failure.
+    pub fn is_transient(&self) -> bool {
+        self.as_str().starts_with("transient.")
+    }
+
+    /// The settings with which a submission creates the queue.
+    pub fn initial_settings(&self) -> QueueSettings {
+        let keep_ms = if self.is_transient() { TRANSIENT_KEEP_MS } else { DAY_MS };
+        QueueSettings { keep_ms, ..QueueSettings::default() }
+    }
+}
 name!(
     /// A worker's self-assigned name within its namespace. See [`check_name`].
     WorkerId, |text| check_name("worker_id", text)

@@ -13,10 +13,10 @@ use serde_json::value::RawValue;
 
 use crate::error::ProblemDetails;
 use crate::jobs::value_or_base64;
-use crate::json::{object, optional_object, text_or_base64};
+use crate::json::{keep_null, object, optional_object, text_or_base64};
 use crate::{
-    AttemptEnd, AttemptEnded, JobClaim, JobStep, Lease, LeaseHeartbeat, LeaseSteps, NewJobStep,
-    StepsRecorded, ToSchema,
+    AttemptEnd, AttemptEnded, JobClaim, JobStep, Lease, LeaseExtended, LeaseHeartbeat, LeaseSteps,
+    NewJobStep, StepsRecorded, ToSchema,
 };
 
 /// Returns the bytes to store for a result or progress value. Such values have no content type, so
@@ -87,6 +87,56 @@ impl From<proto::JobStep> for JobStep {
         let (result, result_base64) = value_or_base64(&step.result);
         Self { result, result_base64, ..Self::copy_from(step) }
     }
+}
+
+/// Heartbeats for several jobs
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[schema(example = json!({"requests": [{"job_id": "01a1fcdf-d301-7000-838b-2ee828ed8c5d", "token": "1.17"}]}))]
+pub struct HeartbeatRequests {
+    #[schema(min_items = 1, max_items = 256)]
+    pub requests: Vec<HeartbeatRequest>,
+}
+
+/// A request to extend the lease of one job
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct HeartbeatRequest {
+    pub job_id: String,
+    /// The lease token
+    pub token: String,
+    /// Progress as any JSON value, up to 4 KiB
+    #[serde(default, deserialize_with = "keep_null")]
+    #[schema(value_type = Option<Value>)]
+    pub progress: Option<Box<RawValue>>,
+    /// Base64 alternative to `progress`, for binary data
+    #[schema(content_encoding = "base64")]
+    pub progress_base64: Option<String>,
+}
+
+impl HeartbeatRequest {
+    pub fn into_message(self) -> Result<HeartbeatJobRequest, Invalid> {
+        let Self { job_id, token, progress, progress_base64 } = self;
+        let progress = stored_bytes("progress", progress, progress_base64)?;
+        Ok(HeartbeatJobRequest { job_id, token, progress })
+    }
+}
+
+/// The result of each heartbeat
+#[derive(Debug, Serialize, ToSchema)]
+pub struct HeartbeatResults {
+    /// In request order
+    pub results: Vec<HeartbeatResult>,
+}
+
+#[derive(Debug, Serialize, ToSchema)]
+#[serde(untagged)]
+pub enum HeartbeatResult {
+    Extended(LeaseExtended),
+    #[schema(title = "RejectedItem")]
+    Rejected {
+        problem: Box<ProblemDetails>,
+    },
 }
 
 /// Requests to record steps, for one job or several

@@ -404,6 +404,12 @@ pub fn job_input_with_payload(input: Bytes, payload: Bytes) -> Bytes {
     proto::JobInput { payload, ..input }.encode_to_vec().into()
 }
 
+/// An encoded [`proto::JobInput`] that passes the payload of `input` to `handler`.
+pub fn job_input_for_handler(input: Bytes, handler: String) -> Bytes {
+    let payload = job_input_payload(input);
+    proto::JobInput { payload, handler, ..Default::default() }.encode_to_vec().into()
+}
+
 /// Whether a task with these headers has an encoded job as its payload.
 pub fn has_job_payload(headers: Option<&Headers>) -> bool {
     headers.is_some_and(Headers::is_job)

@@ -148,6 +148,7 @@ export const JobTemplate = {
   concurrencyKey: true,
   contentType: true,
   correlationId: true,
+  failureHandler: true,
 } as const;
 
 export const KeyOverrides = {
@@ -190,6 +191,7 @@ export const NewJob = {
   onConflict: true,
   expiresAfter: true,
   deadLetters: true,
+  failureHandler: true,
   traceparent: true,
 } as const;
 
@@ -330,6 +332,7 @@ export const StepJob = {
   priority: true,
   resources: Resources,
   concurrencyKey: true,
+  failureHandler: true,
   expiresAfter: true,
 } as const;
 

@@ -646,6 +646,11 @@ export interface JobTemplate {
   contentType?: string;
   /** An ID of the client's choice that links the task to related work. */
   correlationId?: string;
+  /**
+   * If the job finally fails or is cancelled, a job with this handler and the same payload is
+   * created in its queue. At most 512 bytes.
+   */
+  failureHandler?: string;
 }
 
 /** Settings of one concurrency key that replace those of its queue. */
@@ -753,6 +758,11 @@ export interface NewJob {
    * setting.
    */
   deadLetters?: string;
+  /**
+   * If the job finally fails or is cancelled, a job with this handler and the same payload is
+   * created in its queue. At most 512 bytes.
+   */
+  failureHandler?: string;
   /** W3C Trace Context header of the trace that the job's attempts belong to. */
   traceparent?: string;
 }
@@ -1227,6 +1237,11 @@ export interface StepJob {
    */
   concurrencyKey?: string;
   /**
+   * If the job finally fails or is cancelled, a job with this handler and the same payload is
+   * created in its queue. At most 512 bytes.
+   */
+  failureHandler?: string;
+  /**
    * No attempt starts later than this after the job's first due time. The job then fails with
    * the class `expired`. Default: the job never expires.
    */
@@ -1641,6 +1656,14 @@ export interface EventRun {
   error: string | undefined;
 }
 
+/** A job that has finally failed or was cancelled, as it was at that time. */
+export interface FailedJob {
+  jobId: string;
+  /** Either failed or cancelled. */
+  state: JobState;
+  error: string;
+}
+
 /** The reason that an attempt failed. */
 export interface Failure {
   /**
@@ -1752,6 +1775,10 @@ export interface Job {
   parent: string | undefined;
   /** Absent if the job has made no call. */
   children: ChildCounts | undefined;
+  /** The handler that runs if the job finally fails or is cancelled. */
+  failureHandler: string | undefined;
+  /** Present if this job runs the `failureHandler` of another. */
+  failureOf: FailedJob | undefined;
   /**
    * Most recent progress reported by a heartbeat of any attempt. A string, bytes or any JSON
    * value.

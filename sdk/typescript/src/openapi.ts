@@ -495,6 +495,28 @@ export interface paths {
         patch?: never;
         trace?: never;
     };
+    "/v1/jobs/heartbeats": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * Extend several leases
+         * @description Each request acts like `POST /v1/jobs/{id}/heartbeat`, succeeds or fails on its own, and is safe
+         *     to retry. One that takes longer than two seconds fails with `maybe_done`, so that a slow shard
+         *     does not delay the others.
+         */
+        post: operations["heartbeat_jobs"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
     "/v1/jobs/steps": {
         parameters: {
             query?: never;
@@ -3680,6 +3702,13 @@ export interface components {
             /** @description `cursor` for the events after this page. */
             next: string;
         };
+        /** @description A job that has finally failed or was cancelled, as it was at that time. */
+        FailedJob: {
+            job_id: string;
+            /** @description Either failed or cancelled. */
+            state: components["schemas"]["JobState"];
+            error: string;
+        };
         /** @description A period of one shard's history feed whose records the reader may have missed. */
         FeedGap: {
             /** @description The same if the gap is read again, but an `expired` gap may have grown by then. */
@@ -3820,6 +3849,38 @@ export interface components {
              */
             lag_ms: number;
         };
+        /** @description A request to extend the lease of one job */
+        HeartbeatRequest: {
+            job_id: string;
+            /** @description The lease token */
+            token: string;
+            /** @description Progress as any JSON value, up to 4 KiB */
+            progress?: unknown;
+            /** @description Base64 alternative to `progress`, for binary data */
+            progress_base64?: string | null;
+        };
+        /**
+         * @description Heartbeats for several jobs
+         * @example {
+         *       "requests": [
+         *         {
+         *           "job_id": "01a1fcdf-d301-7000-838b-2ee828ed8c5d",
+         *           "token": "1.17"
+         *         }
+         *       ]
+         *     }
+         */
+        HeartbeatRequests: {
+            requests: components["schemas"]["HeartbeatRequest"][];
+        };
+        HeartbeatResult: components["schemas"]["LeaseExtended"] | {
+            problem: components["schemas"]["Problem"];
+        };
+        /** @description The result of each heartbeat */
+        HeartbeatResults: {
+            /** @description In request order */
+            results: components["schemas"]["HeartbeatResult"][];
+        };
         /** @description A stored job and its current state. */
         Job: components["schemas"]["Payload"] & {
             id: string;
@@ -3899,6 +3960,9 @@ export interface components {
             /** @description ID of the job that has called this one, if any. Retry that job instead of this one. */
             parent?: string;
             children?: components["schemas"]["ChildCounts"] | null;
+            /** @description The handler that runs if the job finally fails or is cancelled. */
+            failure_handler?: string;
+            failure_of?: components["schemas"]["FailedJob"] | null;
             /** @description Most recent progress reported by a heartbeat of any attempt. */
             progress?: unknown;
             /** @description The progress in base64, if it is neither JSON nor text. */
@@ -4299,6 +4363,11 @@ export interface components {
             content_type?: string | null;
             /** @description An ID of the client's choice that links the task to related work. */
             correlation_id?: string | null;
+            /**
+             * @description If the job finally fails or is cancelled, a job with this handler and the same payload is
+             *     created in its queue. At most 512 bytes.
+             */
+            failure_handler?: string | null;
         };
         /** @description A page of jobs. */
         Jobs: {
@@ -4710,6 +4779,11 @@ export interface components {
              *     setting.
              */
             dead_letters?: string | null;
+            /**
+             * @description If the job finally fails or is cancelled, a job with this handler and the same payload is
+             *     created in its queue. At most 512 bytes.
+             */
+            failure_handler?: string | null;
         };
         /** @description A step to record. */
         NewJobStep: {
@@ -8950,6 +9024,49 @@ export interface operations {
                 };
                 content: {
                     "application/json": components["schemas"]["ReportResults"];
+                };
+            };
+            307: components["responses"]["TemporaryRedirect"];
+            400: components["responses"]["BadRequest"];
+            401: components["responses"]["Unauthorized"];
+            403: components["responses"]["Forbidden"];
+            404: components["responses"]["NotFound"];
+            409: components["responses"]["Conflict"];
+            413: components["responses"]["ContentTooLarge"];
+            415: components["responses"]["UnsupportedMediaType"];
+            429: components["responses"]["TooManyRequests"];
+            503: components["responses"]["ServiceUnavailable"];
+            504: components["responses"]["GatewayTimeout"];
+        };
+    };
+    heartbeat_jobs: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["HeartbeatRequests"];
+            };
+        };
+        responses: {
+            /** @description The result of each request */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["HeartbeatResults"];
                 };
             };
             307: components["responses"]["TemporaryRedirect"];

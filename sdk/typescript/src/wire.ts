@@ -74,6 +74,7 @@ export function parseJobTemplate(wire: Wire["JobTemplate"]): models.JobTemplate 
   if (wire.concurrency_key != null) parsed.concurrencyKey = wire.concurrency_key;
   if (wire.content_type != null) parsed.contentType = wire.content_type;
   if (wire.correlation_id != null) parsed.correlationId = wire.correlation_id;
+  if (wire.failure_handler != null) parsed.failureHandler = wire.failure_handler;
   return parsed;
 }
 
@@ -282,6 +283,14 @@ export function parseEventRun(wire: Wire["WorkflowEventRun"]): models.EventRun {
   };
 }
 
+export function parseFailedJob(wire: Wire["FailedJob"]): models.FailedJob {
+  return {
+    jobId: wire.job_id,
+    state: wire.state,
+    error: wire.error,
+  };
+}
+
 export function parseFailure(wire: Wire["AttemptFailure"]): models.Failure {
   return {
     class: wire.class,
@@ -336,6 +345,8 @@ export function parseJob(wire: Wire["Job"]): models.Job {
     stepCount: wire.step_count,
     parent: wire.parent ?? undefined,
     children: wire.children == null ? undefined : parseChildCounts(wire.children),
+    failureHandler: wire.failure_handler ?? undefined,
+    failureOf: wire.failure_of == null ? undefined : parseFailedJob(wire.failure_of),
     progress: binaryOr(wire.progress_base64, wire.progress),
     lastAttempt: wire.last_attempt == null ? undefined : parseJobAttempt(wire.last_attempt),
     correlationId: wire.correlation_id ?? wire.id,

@@ -56,6 +56,18 @@ pub struct JobSpec {
     pub waiter: Option<Waiter>,
     /// Set for a child job.
     pub parent: Option<Box<ParentCall>>,
+    /// The handler of the job to create if this one fails or is cancelled. Empty creates none.
+    pub failure_handler: String,
+    /// Set if this job runs the `failure_handler` of another.
+    pub failure_of: Option<Box<FailedJob>>,
+}
+
+/// How a job ended. It is a copy, because the job may be retried or removed.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FailedJob {
+    pub id: ItemId,
+    pub is_cancelled: bool,
+    pub error: String,
 }
 
 impl JobSpec {
@@ -71,6 +83,8 @@ impl JobSpec {
             + keys
             + self.handler.len()
             + self.dead_letter.as_ref().map_or(0, String::len)
+            + self.failure_handler.len()
+            + self.failure_of.as_ref().map_or(0, |failed| failed.error.len())
     }
 
     /// How often the parent job or run had been retried. `None` if the job has neither.
@@ -162,7 +176,7 @@ pub struct JobRow {
     pub order: Order,
     /// No attempt starts after this time.
     pub expires_ms: Option<InstantMs>,
-    /// Whether the job has failed because `expires_ms` passed.
+    /// Whether the job has ended because `expires_ms` passed.
     pub is_expired: bool,
     /// Set while the job is a dead letter. It is then retained and counted as one.
     pub dead_letter_id: Option<DeadLetterId>,

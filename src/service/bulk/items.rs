@@ -152,7 +152,13 @@ impl Items<'_> {
 
     fn selects_job(&self, job: &Job) -> bool {
         if self.change.spec.action != BulkAction::Retry {
-            return job.may_control && job.ended_ms == 0 && !job.cancelling;
+            // A cancellation must spare the failure handlers that it has started itself.
+            let is_new_failure_handler = job.failure_of.is_some()
+                && job.created_ms + CLOCK_SKEW_MS >= self.change.started_ms;
+            return job.may_control
+                && job.ended_ms == 0
+                && !job.cancelling
+                && !is_new_failure_handler;
         }
         // Once it has finished, such a job is retried only through its run or its parent.
         let has_run_or_parent = !job.run_id.is_empty() || !job.parent.is_empty();

@@ -43,15 +43,16 @@ pub(crate) async fn replay(
         None => None,
     };
     let row = node.read_record(holder, || read_in_scope(node, access_scope, id)).await?;
-    let job_owner = row.filter(|row| row.is_job).map(|row| row.owner);
-    let _job_reservation = match job_owner {
-        Some(owner) => Some(reserve_retry(service, owner, true).await?),
+    let is_job = row.is_some_and(|row| row.is_job);
+    let job = if is_job { Key::job(group, id.task).read(&node.store)? } else { None };
+    let _job_reservation = match job {
+        Some(job) => Some(reserve_retry(service, &job).await?),
         None => None,
     };
     let read_proposal = || proposal(node, id, access_scope, request.payload.clone());
     let proposal = node.read_record(holder, read_proposal).await?;
     match node.proposer.submit_and_wait_for(Some(holder), group, proposal).await? {
-        Reply::Replayed { id } if job_owner.is_some() => {
+        Reply::Replayed { id } if is_job => {
             Ok(ReplayDeadLetterResponse { job_id: id.to_string(), ..Default::default() })
         }
         Reply::Replayed { id } => {

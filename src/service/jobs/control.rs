@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use boomerang_core::{
-    AccessScope, Due, Headers, Invalid, ItemId, JobState, Owner, Permission, QuotaResource,
+    AccessScope, Due, Headers, Invalid, ItemId, JobState, Permission, QuotaResource,
 };
 use boomerang_schema::keys::Key;
 use boomerang_schema::rows::job_steps::Suspension;
@@ -61,14 +61,16 @@ pub(crate) async fn retry(
     .await;
 }
 
-/// Reserves quota to retry a finished job, which then counts as one of its owner's tasks again. No
-/// bytes are reserved, because the job's bytes kept counting against the quota.
+/// Reserves quota to retry a finished job, which then counts as one of its owner's tasks again.
+/// The job's own bytes kept counting against the quota, but each failure copies its input for a
+/// failure handler.
 pub(crate) async fn reserve_retry(
     service: &Service,
-    owner: Owner,
-    is_dead_letter: bool,
+    job: &JobRow,
 ) -> Result<QuotaReservation, Problem> {
-    match service.quotas.reserve_capacity(&service.node, owner, 1, 0).await.require_full() {
+    let bytes = if job.spec.failure_handler.is_empty() { 0 } else { job.input_bytes as usize };
+    let is_dead_letter = job.dead_letter_id.is_some();
+    match service.quotas.reserve_capacity(&service.node, job.owner, 1, bytes).await.require_full() {
         // The retry is how the client gets back under this quota.
         Err(shortfall) if is_dead_letter && shortfall.resource == QuotaResource::DeadLetters => {
             Ok(QuotaReservation::unlimited())
@@ -85,9 +87,7 @@ async fn validate_retry(
     let id = job_id(&request.job_id)?;
     let access_scope = session.caller.access_scope(Permission::Change);
     let reservation = match find(&service.node, id, access_scope)? {
-        Some(job) if job.state.has_ended() => {
-            reserve_retry(service, job.owner, job.dead_letter_id.is_some()).await?
-        }
+        Some(job) if job.state.has_ended() => reserve_retry(service, &job).await?,
         _ => QuotaReservation::unlimited(),
     };
     Ok((JobRequest::Retry(id, access_scope), reservation))

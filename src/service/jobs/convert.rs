@@ -6,7 +6,9 @@ use boomerang_core::{
     Resources, Retry, Tags,
 };
 use boomerang_schema::rows::job_steps::Suspension;
-use boomerang_schema::rows::jobs::{JobAttemptRow, JobAttemptState, JobRow, JobSpec, Report};
+use boomerang_schema::rows::jobs::{
+    FailedJob, JobAttemptRow, JobAttemptState, JobRow, JobSpec, Report,
+};
 use boomerang_shard::jobs::NewJob;
 use boomerang_wire::convert::{failure_to, headers_from, headers_to, retry_from};
 use boomerang_wire::proto;
@@ -40,10 +42,12 @@ pub(crate) fn job_from_proto(
         idempotency_key,
         key,
         concurrency_key,
+        failure_handler,
         ..
     } = job;
     let input = job.input.unwrap_or_default();
     check_input(&input)?;
+    check_field_size("failure_handler", failure_handler.len(), HANDLER_BYTES_MAX)?;
     node.config.limits.for_client(session.limits).check_payload(input.payload.len())?;
     node.due(session, (delay_ms > 0).then_some(delay_ms), due_ms)?;
     for (field, value) in [
@@ -113,6 +117,8 @@ pub(crate) fn job_from_proto(
         retry_until_ms: None,
         waiter: None,
         parent: None,
+        failure_handler,
+        failure_of: None,
     };
     Ok(NewJob {
         spec,
@@ -205,7 +211,14 @@ pub(crate) fn job_to_proto(
         step_count,
         children,
         parent: spec.parent.map(|call| call.job.to_string()).unwrap_or_default(),
+        failure_handler: spec.failure_handler,
+        failure_of: spec.failure_of.map(|failed| failed_job_to_proto(*failed)),
     }
+}
+
+fn failed_job_to_proto(FailedJob { id, is_cancelled, error }: FailedJob) -> proto::FailedJob {
+    let state = if is_cancelled { job::State::Cancelled } else { job::State::Failed };
+    proto::FailedJob { job_id: id.to_string(), state: state.into(), error }
 }
 
 /// 0 if the job waits for a signal or a child without a timeout.

@@ -164,7 +164,8 @@ pub(super) fn missing_handlers(responses: &[PartitionResponse]) -> Vec<String> {
 
 /// Handles [`Queue::create`] on the system shard's leader.
 pub(crate) async fn store_new(node: &Node, creator: Owner, name: QueueName) -> Result<(), Problem> {
-    let request = JobRequest::CreateQueue(creator, name, QueueSettings::default());
+    let settings = name.initial_settings();
+    let request = JobRequest::CreateQueue(creator, name, settings);
     propose_and_wait(node, GroupId::SYSTEM, request).await.map(drop)
 }
 

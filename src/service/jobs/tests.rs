@@ -842,6 +842,26 @@ async fn rejected_submission_creates_no_queue() {
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn expired_job_of_a_transient_queue_is_cancelled_and_soon_removed() {
+    let node = TestNode::start().await.with_all_shards().await;
+    let client = node.client();
+    for (queue, expected) in [
+        ("transient.pings", [Some(job::State::Cancelled), None]),
+        ("pings", [Some(job::State::Failed); 2]),
+    ] {
+        let jobs = vec![NewJob { expires_after_ms: 1_000, ..named("") }];
+        let request = CreateJobsRequest { queue: queue.into(), jobs };
+        let job_id = node.call(&client, request).await.unwrap().jobs.remove(0).job_id;
+        for (seconds, state) in [10, 90].into_iter().zip(expected) {
+            tokio::time::sleep(Duration::from_secs(seconds)).await;
+            let request = GetJobRequest { job_id: job_id.clone(), ..Default::default() };
+            let job = node.call(&client, request).await.ok().and_then(|response| response.job);
+            assert_eq!(job.map(|job| job.state()), state, "{queue} after {seconds} s");
+        }
+    }
+}
+
 fn with_partitions(count: u32) -> QueueSettings {
     QueueSettings { partitions: Some(count), ..Default::default() }
 }

@@ -184,7 +184,9 @@ impl Shard<'_, '_> {
             {
                 row.error = format!(
                     "the job succeeded, but its result does not fit the parent's limit of {} bytes \
-                     of steps; return less data",
+                     of steps; return less from each child, keep large values in an object store \
+                     (an SDK's codec can do that), or call the children in groups, each from a job \
+                     of its own",
                     JobSteps::BYTES_MAX
                 );
             }
@@ -262,6 +264,7 @@ impl Shard<'_, '_> {
         self.unindex_job(id, job)?;
         job.is_resumed |= std::mem::take(&mut job.cancelling);
         job.spec.handler.clone_from(&spec.handler);
+        job.spec.failure_handler.clone_from(&spec.failure_handler);
         job.update_lane();
         job.input_bytes = input.len() as u64;
         self.rows.delete(Key::job_input(self.group, id));

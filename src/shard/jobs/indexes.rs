@@ -213,8 +213,8 @@ impl Shard<'_, '_> {
         Ok(())
     }
 
-    /// Handles a job that has just finished: releases its key, notifies its waiter, and makes it a
-    /// dead letter or gives it a position in the removal order.
+    /// Handles a job that has just finished: releases its key, starts its failure handler, notifies
+    /// its waiter, and makes it a dead letter or gives it a position in the removal order.
     fn end_job(&mut self, id: ItemId, job: &mut JobRow) -> Result<(), StoreError> {
         self.feed_job(id, job)?;
         job.ended_ms = self.meta.now_ms;
@@ -241,6 +241,7 @@ impl Shard<'_, '_> {
         {
             job.dead_letter_id = Some(self.add_job_dead_letter(id, job)?);
         }
+        self.start_failure_handler(id, job)?;
         self.notify_job_waiter(id, job)?;
         self.append_if_removable(job)?;
         self.emit_job_effect(JobEffect::Ended(id));

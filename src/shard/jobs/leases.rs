@@ -267,7 +267,8 @@ impl Shard<'_, '_> {
 
     fn expire_job(&mut self, id: ItemId, job: &mut JobRow) -> Result<(), StoreError> {
         self.unindex_job(id, job)?;
-        job.state = JobState::Failed;
+        let is_transient = self.partition_mut(job.partition)?.queue.is_transient();
+        job.state = if is_transient { JobState::Cancelled } else { JobState::Failed };
         job.is_expired = true;
         self.store_job(id, job)
     }

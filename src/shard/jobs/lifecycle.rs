@@ -3,16 +3,16 @@
 
 use std::collections::BTreeMap;
 
-use boomerang_core::{AccessScope, ClientId, Due, ItemId, JobState, Owner, Partition};
+use boomerang_core::{AccessScope, ClientId, Due, ItemId, JobState, Owner, Partition, Retry};
 use boomerang_faults::Fault;
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
 use boomerang_schema::keys::jobs::Hash;
 use boomerang_schema::rows::job_steps::{FailureStage, Suspension};
 use boomerang_schema::rows::jobs::{
-    EndedRow, JobInputRow, JobRow, JobSpec, KeyHolderRow, KeyKind, Order, Parent,
+    EndedRow, FailedJob, JobInputRow, JobRow, JobSpec, KeyHolderRow, KeyKind, Order, Parent,
 };
-use boomerang_wire::convert::job_input_with_payload;
+use boomerang_wire::convert::{job_input_for_handler, job_input_with_payload};
 use bytes::Bytes;
 
 use super::keys::holder_key;
@@ -123,7 +123,7 @@ impl Shard<'_, '_> {
         new_job: NewJob,
     ) -> Result<Result<Submitted, JobRejection>, StoreError> {
         let NewJob {
-            spec,
+            mut spec,
             input,
             due_ms,
             delay_ms,
@@ -180,6 +180,10 @@ impl Shard<'_, '_> {
             let description = "pending jobs in this partition (max_length)";
             return Ok(Err(JobRejection::Limit(submit.length_max, description)));
         }
+        if is_precancelled {
+            // The row only keeps a late submission from creating the job.
+            spec.failure_handler.clear();
+        }
         let (id, number) = match &replaced {
             Some((id, _)) => (*id, self.next_number(partition)?),
             None => self.next_id(partition)?,
@@ -188,7 +192,7 @@ impl Shard<'_, '_> {
             state: if is_precancelled { JobState::Cancelled } else { JobState::Waiting },
             is_follower: outcome == SubmitOutcome::Follower,
             order: if is_ordered { Order::Queued } else { Order::None },
-            ..new_job_row(submit, partition, spec, number, input_bytes)
+            ..new_job_row((submit.owner, &submit.client), partition, spec, number, input_bytes)
         };
         let now_ms = self.meta.now_ms;
         job.set_first_due(if due_ms > 0 { due_ms } else { now_ms.saturating_add(delay_ms) });
@@ -199,14 +203,68 @@ impl Shard<'_, '_> {
             self.acquire_job_key(id, &job)?;
             self.activity_mut(partition)?.submitted += 1;
         }
-        self.index_job_tags(id, &job, 1);
-        let row_bytes = input.len() + 16;
-        self.rows.put_sized(Key::job_input(self.group, id), &JobInputRow(input), row_bytes);
         if let Some(holder) = holder {
             self.rows.put(holder, &KeyHolderRow(id));
         }
-        self.store_job(id, &mut job)?;
+        self.store_new_job(id, &mut job, input)?;
         Ok(Ok(Submitted { id, job, outcome }))
+    }
+
+    fn store_new_job(
+        &mut self,
+        id: ItemId,
+        job: &mut JobRow,
+        input: Bytes,
+    ) -> Result<(), StoreError> {
+        self.index_job_tags(id, job, 1);
+        let row_bytes = input.len() + 16;
+        self.rows.put_sized(Key::job_input(self.group, id), &JobInputRow(input), row_bytes);
+        self.store_job(id, job)
+    }
+
+    /// Creates the job that runs the failure handler of a job that has just ended, if it needs one.
+    ///
+    /// No limit rejects the new job: it takes the place of the one that has ended, and has no
+    /// failure handler itself.
+    pub(super) fn start_failure_handler(
+        &mut self,
+        failed_id: ItemId,
+        failed: &JobRow,
+    ) -> Result<(), StoreError> {
+        let handler = &failed.spec.failure_handler;
+        let is_cancelled = failed.state == JobState::Cancelled;
+        if handler.is_empty() || is_cancelled && Fault::SkipFailureHandler.is_on() {
+            return Ok(());
+        }
+        let Some(failure) = failed.failure() else { return Ok(()) };
+        let JobInputRow(input) = self.rows.require(&Key::job_input(self.group, failed_id))?;
+        let input = job_input_for_handler(input, handler.clone());
+        let failure_of = FailedJob { id: failed_id, is_cancelled, error: failure.text };
+        let spec = JobSpec {
+            handler: handler.clone(),
+            failure_of: Some(Box::new(failure_of)),
+            retry: Retry::CALLBACK,
+            tags: failed.spec.tags.clone(),
+            headers: failed.spec.headers.clone(),
+            priority: failed.spec.priority,
+            resources: failed.spec.resources.clone(),
+            lease_ms: failed.spec.lease_ms,
+            concurrency_key: failed.spec.concurrency_key.clone(),
+            author: failed.spec.author,
+            dead_letter: failed.spec.dead_letter.clone(),
+            ..JobSpec::default()
+        };
+        let partition = failed.partition;
+        let (id, number) = self.next_id(partition)?;
+        let input_bytes = input.len() as u64;
+        let mut job = JobRow {
+            order: if failed.order == Order::None { Order::None } else { Order::Queued },
+            ..new_job_row((failed.owner, &failed.client), partition, spec, number, input_bytes)
+        };
+        job.set_first_due(self.meta.now_ms);
+        job.update_lane();
+        self.activity_mut(partition)?.submitted += 1;
+        self.store_new_job(id, &mut job, input)
     }
 
     /// Handles a submission whose idempotency key the job `id` already holds.
@@ -550,15 +608,15 @@ impl Shard<'_, '_> {
 
 /// The row of a waiting job that has no due time yet.
 fn new_job_row(
-    submit: &Submit,
+    (owner, client): (Owner, &ClientId),
     partition: Partition,
     spec: JobSpec,
     number: u64,
     input_bytes: u64,
 ) -> JobRow {
     JobRow {
-        owner: submit.owner,
-        client: submit.client.clone(),
+        owner,
+        client: client.clone(),
         partition,
         spec,
         lane: Hash::default(),

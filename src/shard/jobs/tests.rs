@@ -260,7 +260,9 @@ impl TestShard {
     }
 
     fn apply_and_check(&mut self, elapsed_ms: u64, request: JobRequest) -> Result<(), String> {
+        let jobs_before = self.jobs();
         let reply = self.request(elapsed_ms, request.clone());
+        self.check_failure_handlers(&jobs_before)?;
         let now_ms = self.meta.now_ms;
         match (request, reply) {
             (JobRequest::Claim(claim), JobReply::Claimed(claimed)) => {
@@ -310,6 +312,30 @@ impl TestShard {
                 }
             }
             _ => {}
+        }
+        Ok(())
+    }
+
+    /// Checks that a request has started the failure handler of each job that it has failed or
+    /// cancelled, once, and no other.
+    fn check_failure_handlers(&self, before: &BTreeMap<ItemId, JobRow>) -> Result<(), String> {
+        let jobs = self.jobs();
+        let was_unfinished = |id| before.get(id).is_some_and(|job| !job.state.has_ended());
+        let expected: Vec<_> = jobs
+            .iter()
+            .filter(|(id, job)| was_unfinished(*id) && job.failure().is_some())
+            .filter(|(_, job)| !job.spec.failure_handler.is_empty())
+            .map(|(id, job)| (*id, job.state == JobState::Cancelled, &job.spec.failure_handler))
+            .collect();
+        let mut started: Vec<_> = jobs
+            .iter()
+            .filter(|(id, _)| !before.contains_key(id))
+            .filter_map(|(_, job)| Some((job.spec.failure_of.as_ref()?, &job.spec.handler)))
+            .map(|(failed, handler)| (failed.id, failed.is_cancelled, handler))
+            .collect();
+        started.sort();
+        if started != expected {
+            return Err(format!("started the failure handlers {started:?}, not {expected:?}"));
         }
         Ok(())
     }
@@ -465,6 +491,8 @@ fn random_job(rng: &mut StdRng) -> NewJob {
         retry_until_ms: task.map(|_| rng.random_range(0..500_000u64)),
         waiter: task.map(|task| Waiter { task, occurrence: 1, attempt: 1, dispatched_ms: 1 }),
         parent: None,
+        failure_handler: ["", "", "", "f"].choose(rng).unwrap().to_string(),
+        failure_of: None,
     };
     let on_conflict =
         *[OnConflict::Keep, OnConflict::Replace, OnConflict::Replace, OnConflict::Reject]
@@ -517,13 +545,16 @@ fn random_logs_keep_invariants_replay_identically_and_leak_no_rows() {
     for seed in rounds(3) {
         let mut shard = TestShard::simulate(300, &mut seed.rng()).unwrap();
         assert_eq!(replay(&shard.log), shard.rows);
-        for id in shard.jobs().into_keys() {
-            for request in [
-                JobRequest::Cancel(id, AccessScope::Own(OWNER), client()),
-                JobRequest::Deadline(id),
-                JobRequest::Deadline(id),
-            ] {
-                shard.apply_and_check(100_000_000, request).unwrap();
+        // The second pass ends the failure handlers that the first has started.
+        for _ in 0..2 {
+            for id in shard.jobs().into_keys() {
+                for request in [
+                    JobRequest::Cancel(id, AccessScope::Own(OWNER), client()),
+                    JobRequest::Deadline(id),
+                    JobRequest::Deadline(id),
+                ] {
+                    shard.apply_and_check(100_000_000, request).unwrap();
+                }
             }
         }
         shard.end_calls();
@@ -557,6 +588,7 @@ fn injected_faults_are_detected() {
         Fault::LoseLeaseExtension,
         Fault::IgnoreTokens,
         Fault::DropJobDeadLetter,
+        Fault::SkipFailureHandler,
         Fault::ForgetOrder,
         Fault::ForgetKeyRate,
         Fault::IgnoreExpiry,

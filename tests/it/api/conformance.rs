@@ -107,6 +107,8 @@ checks!(
     ALL => bulk_changes_match_exact_names,
     ALL => job_waits_for_a_signal,
     ALL => bulk_retry_skips_child_jobs,
+    ALL => bulk_cancel_spares_the_failure_handlers_that_it_starts,
+    ALL => heartbeats_in_a_batch_are_independent,
     // The CLI pages by itself, and neither prints nor accepts a cursor.
     [Rest, Grpc, Tcp] => cursor_is_bound_to_its_filter,
     [Rest] => http_errors_explain_the_fix,
@@ -406,6 +408,42 @@ async fn job_waits_for_a_signal(api: &Api) {
 
     api.start().await.finish(api, true).await;
     api.fails(Signal(id, "paid", json!({})), "too_late").await;
+}
+
+async fn bulk_cancel_spares_the_failure_handlers_that_it_starts(api: &Api) {
+    if api.kind != Kind::Jobs {
+        return;
+    }
+    let job = json!({"failure_handler": "undo", "payload": {"n": 1}, "labels": {"a": "b"}});
+    let created = api.create(job).await;
+    for found in [1, 0] {
+        assert_fields(&api.bulk("cancel", json!({"all": true})).await, json!({"done": found}));
+    }
+    let page = api.ok(List(json!({"finished": false}), None)).await;
+    let failure_of =
+        json!({"job_id": created["id"], "state": "cancelled", "error": "the job was cancelled"});
+    assert_fields(
+        &api.ok(Get(id(&page["jobs"][0]))).await,
+        json!({"handler": "undo", "payload": {"n": 1}, "labels": {"a": "b"}, "failure_of": failure_of}),
+    );
+}
+
+async fn heartbeats_in_a_batch_are_independent(api: &Api) {
+    if api.kind != Kind::Jobs {
+        return;
+    }
+    let job = api.create(json!({})).await;
+    let token = api.start().await.token();
+    let batch = json!({"requests": [
+        {"job_id": job["id"], "token": "0.1"},
+        {"job_id": job["id"], "token": token, "progress": 40},
+        {"job_id": job["id"], "token": token, "progress_base64": "?"},
+    ]});
+    let results = &api.http(Method::POST, "/v1/jobs/heartbeats", batch, 200).await["results"];
+    assert_fields(&results[0]["problem"], json!({"code": "stale_lease"}));
+    assert_fields(&results[1], json!({"cancel": false}));
+    assert_fields(&results[2]["problem"], json!({"code": "invalid_request"}));
+    assert_fields(&api.ok(Get(id(&job))).await, json!({"progress": 40}));
 }
 
 async fn bulk_retry_skips_child_jobs(api: &Api) {

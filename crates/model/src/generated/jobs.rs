@@ -124,6 +124,9 @@ pub struct NewJob {
     /// Where to send a copy of the job's dead letter. Empty sends none. Default: the queue's
     /// setting.
     pub dead_letters: Option<String>,
+    /// If the job finally fails or is cancelled, a job with this handler and the same payload is
+    /// created in its queue. At most 512 bytes.
+    pub failure_handler: Option<String>,
 }
 
 impl NewJob {
@@ -160,6 +163,7 @@ impl NewJob {
             on_conflict: self.on_conflict.map(|value| value.number()).unwrap_or_default(),
             expires_after_ms: self.expires_after.map(|value| value.0.max(1)).unwrap_or_default(),
             dlq: convert::dlq_policy("dead_letters", self.dead_letters)?,
+            failure_handler: self.failure_handler.unwrap_or_default(),
         })
     }
 }
@@ -267,6 +271,10 @@ pub struct JobTemplate {
     /// An ID of the client's choice that links the task to related work.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub correlation_id: Option<String>,
+    /// If the job finally fails or is cancelled, a job with this handler and the same payload is
+    /// created in its queue. At most 512 bytes.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub failure_handler: Option<String>,
 }
 
 impl JobTemplate {
@@ -293,6 +301,7 @@ impl JobTemplate {
             concurrency_key: convert::non_empty(message.concurrency_key),
             content_type: convert::non_empty(headers.content_type),
             correlation_id: convert::non_empty(headers.correlation_id),
+            failure_handler: convert::non_empty(message.failure_handler),
         }
     }
 }
@@ -318,6 +327,7 @@ impl From<JobTemplate> for NewJob {
             concurrency_key: value.concurrency_key,
             content_type: value.content_type,
             correlation_id: value.correlation_id,
+            failure_handler: value.failure_handler,
             ..Self::default()
         }
     }
@@ -538,6 +548,12 @@ pub struct Job {
     /// Absent if the job has made no call.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub children: Option<ChildCounts>,
+    /// The handler that runs if the job finally fails or is cancelled.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub failure_handler: String,
+    /// Present if this job runs the `failure_handler` of another.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub failure_of: Option<FailedJob>,
     /// Most recent progress reported by a heartbeat of any attempt.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<Value>)]
@@ -596,6 +612,8 @@ impl Job {
             step_count: message.step_count,
             parent: message.parent,
             children: message.children.map(ChildCounts::from),
+            failure_handler: message.failure_handler,
+            failure_of: message.failure_of.map(FailedJob::from),
             progress: Default::default(),
             progress_base64: Default::default(),
             last_attempt: Default::default(),
@@ -656,6 +674,25 @@ impl JobStep {
             failures: message.failures,
             result: Default::default(),
             result_base64: Default::default(),
+        }
+    }
+}
+
+/// A job that has finally failed or was cancelled, as it was at that time.
+#[derive(Debug, Clone, Default, Serialize, ToSchema)]
+pub struct FailedJob {
+    pub job_id: String,
+    /// Either failed or cancelled.
+    pub state: JobState,
+    pub error: String,
+}
+
+impl From<proto::FailedJob> for FailedJob {
+    fn from(message: proto::FailedJob) -> Self {
+        Self {
+            job_id: message.job_id,
+            state: JobState::from_number(message.state).unwrap_or_default(),
+            error: message.error,
         }
     }
 }

@@ -5714,6 +5714,10 @@ pub struct NewJob {
     /// Where to send a copy of the job's dead letter. Empty sends none. Default: the queue's setting.
     #[prost(message, optional, tag = "17")]
     pub dlq: ::core::option::Option<DlqPolicy>,
+    /// If the job finally fails or is cancelled, a job with this handler and the same payload is
+    /// created in its queue. At most 512 bytes.
+    #[prost(string, tag = "18")]
+    pub failure_handler: ::prost::alloc::string::String,
 }
 /// Adds jobs to a queue.
 #[allow(clippy::all)]
@@ -5878,6 +5882,12 @@ pub struct Job {
     /// Absent if the job has made no call.
     #[prost(message, optional, tag = "38")]
     pub children: ::core::option::Option<ChildCounts>,
+    /// The handler that runs if the job finally fails or is cancelled.
+    #[prost(string, tag = "39")]
+    pub failure_handler: ::prost::alloc::string::String,
+    /// Present if this job runs the `failure_handler` of another.
+    #[prost(message, optional, tag = "40")]
+    pub failure_of: ::core::option::Option<FailedJob>,
 }
 /// Nested message and enum types in `Job`.
 pub mod job {
@@ -5945,6 +5955,18 @@ pub mod job {
             }
         }
     }
+}
+/// A job that has finally failed or was cancelled, as it was at that time.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FailedJob {
+    #[prost(string, tag = "1")]
+    pub job_id: ::prost::alloc::string::String,
+    /// Either failed or cancelled.
+    #[prost(enumeration = "job::State", tag = "2")]
+    pub state: i32,
+    #[prost(string, tag = "3")]
+    pub error: ::prost::alloc::string::String,
 }
 /// Counts the children of a job.
 #[allow(clippy::all)]

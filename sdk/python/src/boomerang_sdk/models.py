@@ -44,6 +44,7 @@ __all__ = [
     "EventKind",
     "EventPage",
     "EventRun",
+    "FailedJob",
     "Failure",
     "Job",
     "JobAttempt",
@@ -762,6 +763,10 @@ class JobTemplate(TypedDict, total=False):
     """Media type of the payload, such as `application/json`."""
     correlation_id: str
     """An ID of the client's choice that links the task to related work."""
+    failure_handler: str
+    """If the job finally fails or is cancelled, a job with this handler and the same payload is
+    created in its queue. At most 512 bytes.
+    """
 
 
 class KeyOverrides(TypedDict, total=False):
@@ -858,6 +863,10 @@ class NewJob(TypedDict, total=False):
     dead_letters: Optional[str]
     """Where to send a copy of the job's dead letter. Empty sends none. Default: the queue's
     setting.
+    """
+    failure_handler: Optional[str]
+    """If the job finally fails or is cancelled, a job with this handler and the same payload is
+    created in its queue. At most 512 bytes.
     """
 
 
@@ -1300,6 +1309,10 @@ class StepJob(TypedDict, total=False):
     `concurrency_per_key`, `rate_limit_per_key` and `ordered` apply to the jobs with the same
     key. The key may be at most 256 bytes long.
     """
+    failure_handler: Optional[str]
+    """If the job finally fails or is cancelled, a job with this handler and the same payload is
+    created in its queue. At most 512 bytes.
+    """
     expires_after: Optional[Duration]
     """No attempt starts later than this after the job's first due time. The job then fails with
     the class `expired`. Default: the job never expires.
@@ -1609,6 +1622,10 @@ class JobOptions(TypedDict, total=False):
     dead_letters: Optional[str]
     """Where to send a copy of the job's dead letter. Empty sends none. Default: the queue's
     setting.
+    """
+    failure_handler: Optional[str]
+    """If the job finally fails or is cancelled, a job with this handler and the same payload is
+    created in its queue. At most 512 bytes.
     """
 
 
@@ -2254,6 +2271,27 @@ class EventRun:
 
 
 @dataclass(frozen=True)
+class FailedJob:
+    """A job that has finally failed or was cancelled, as it was at that time."""
+
+    job_id: str
+    state: JobState
+    """Either failed or cancelled."""
+    error: str
+
+    @classmethod
+    def of(cls, wire: Mapping[str, Any]) -> FailedJob:
+        return _construct(
+            cls,
+            {
+                "job_id": wire["job_id"],
+                "state": wire["state"],
+                "error": wire["error"],
+            },
+        )
+
+
+@dataclass(frozen=True)
 class Failure:
     """The reason that an attempt failed."""
 
@@ -2374,6 +2412,10 @@ class Job:
     """ID of the job that has called this one, if any. Retry that job instead of this one."""
     children: Optional[ChildCounts]
     """Absent if the job has made no call."""
+    failure_handler: Optional[str]
+    """The handler that runs if the job finally fails or is cancelled."""
+    failure_of: Optional[FailedJob]
+    """Present if this job runs the `failure_handler` of another."""
     progress: Any
     """Most recent progress reported by a heartbeat of any attempt. A string, bytes or any JSON
     value.
@@ -2446,6 +2488,10 @@ class Job:
                 "children": None
                 if wire.get("children") is None
                 else ChildCounts.of(wire["children"]),
+                "failure_handler": wire.get("failure_handler"),
+                "failure_of": None
+                if wire.get("failure_of") is None
+                else FailedJob.of(wire["failure_of"]),
                 "progress": decode_field(wire, "progress"),
                 "last_attempt": None
                 if wire.get("last_attempt") is None
@@ -3824,6 +3870,8 @@ def _parse_JobTemplate(wire: Mapping[str, Any]) -> JobTemplate:
         parsed["content_type"] = wire["content_type"]
     if wire.get("correlation_id") is not None:
         parsed["correlation_id"] = wire["correlation_id"]
+    if wire.get("failure_handler") is not None:
+        parsed["failure_handler"] = wire["failure_handler"]
     return parsed
 
 

@@ -6,7 +6,8 @@ use axum::extract::State;
 use axum::response::Response;
 use boomerang_core::Invalid;
 use boomerang_model::{
-    AttemptEnd, AttemptEnded, JobClaim, LeasePath, Leases, QueuePath, QueuePoll, ReportItem,
+    AttemptEnd, AttemptEnded, HeartbeatRequest, HeartbeatRequests, HeartbeatResult,
+    HeartbeatResults, JobClaim, LeaseExtended, LeasePath, Leases, QueuePath, QueuePoll, ReportItem,
     ReportResults, StepRequests, StepResult, StepResults, WorkerPath, WorkerReport,
 };
 use boomerang_openapi::endpoint;
@@ -26,12 +27,11 @@ use crate::rest::error::Failure;
 use crate::rest::json::{Json, Path, ok};
 use crate::rest::{Rest, long_poll};
 
-/// Maximum number of reports in one request. A poll can claim the same number of jobs.
-const REPORTS_MAX: usize = 256;
+/// Maximum number of items in one request. A poll can claim the same number of jobs.
+const ITEMS_MAX: usize = 256;
 
-/// How long a report may delay the jobs that the same request has claimed, whose leases are
-/// running.
-const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long an item on a slow shard may delay a response that grants or extends other leases.
+const ITEM_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Claim jobs from a queue
 ///
@@ -68,12 +68,7 @@ pub(super) async fn report_jobs(
     Path(worker): Path<WorkerPath>,
     Json(WorkerReport { reports, claim }): Json<WorkerReport>,
 ) -> Result<Response, Failure> {
-    if !(1..=REPORTS_MAX).contains(&reports.len()) {
-        return Err(Failure::invalid(
-            "reports",
-            format!("must contain 1 to {REPORTS_MAX} reports"),
-        ));
-    }
+    check_batch_size("reports", reports.len())?;
     let _batch_memory =
         caller.memory().reserve_batch(reports.len()).await.map_err(Problem::from)?;
     let caller = &caller.without_redirect();
@@ -94,7 +89,7 @@ pub(super) async fn report_jobs(
             .collect();
         let timeout = async {
             has_leases.cancelled().await;
-            tokio::time::sleep(REPORT_TIMEOUT).await;
+            tokio::time::sleep(ITEM_TIMEOUT).await;
         };
         tokio::select! {
             biased;
@@ -133,6 +128,49 @@ fn needs_repeat(caller: &HttpCaller, code: Code) -> bool {
     })
 }
 
+fn check_batch_size(field: &'static str, count: usize) -> Result<(), Failure> {
+    if !(1..=ITEMS_MAX).contains(&count) {
+        return Err(Failure::invalid(field, format!("must contain 1 to {ITEMS_MAX} entries")));
+    }
+    Ok(())
+}
+
+/// Extend several leases
+///
+/// Each request acts like `POST /v1/jobs/{id}/heartbeat`, succeeds or fails on its own, and is safe
+/// to retry. One that takes longer than two seconds fails with `maybe_done`, so that a slow shard
+/// does not delay the others.
+#[endpoint(
+    post, path = "/v1/jobs/heartbeats", tag = "leases", request_body = HeartbeatRequests,
+    responses((status = 200, description = "The result of each request", body = HeartbeatResults))
+)]
+pub(super) async fn heartbeat_jobs(
+    caller: HttpCaller,
+    Json(HeartbeatRequests { requests }): Json<HeartbeatRequests>,
+) -> Result<Response, Failure> {
+    check_batch_size("requests", requests.len())?;
+    let _batch_memory =
+        caller.memory().reserve_batch(requests.len()).await.map_err(Problem::from)?;
+    let caller = &caller.without_redirect();
+    let results = requests.into_iter().map(|request| async move {
+        match heartbeat_in_batch(caller, request).await {
+            Ok(extended) => HeartbeatResult::Extended(extended),
+            Err(failure) => HeartbeatResult::Rejected { problem: Box::new(failure.into()) },
+        }
+    });
+    Ok(ok(&HeartbeatResults { results: join_all(results).await }))
+}
+
+async fn heartbeat_in_batch(
+    caller: &HttpCaller,
+    request: HeartbeatRequest,
+) -> Result<LeaseExtended, Failure> {
+    match tokio::time::timeout(ITEM_TIMEOUT, caller.call(request.into_message()?)).await {
+        Ok(response) => Ok(response?.into()),
+        Err(_) => Err(Problem::maybe_done("the heartbeat timed out; send it again").into()),
+    }
+}
+
 /// Record steps of several jobs
 ///
 /// Each request acts like `POST /v1/jobs/{id}/steps`, succeeds or fails on its own, and is safe to
@@ -146,12 +184,7 @@ pub(super) async fn record_steps_of_jobs(
     caller: HttpCaller,
     Json(StepRequests { requests }): Json<StepRequests>,
 ) -> Result<Response, Failure> {
-    if !(1..=REPORTS_MAX).contains(&requests.len()) {
-        return Err(Failure::invalid(
-            "requests",
-            format!("must contain 1 to {REPORTS_MAX} entries"),
-        ));
-    }
+    check_batch_size("requests", requests.len())?;
     let _batch_memory =
         caller.memory().reserve_batch(requests.len()).await.map_err(Problem::from)?;
     let caller = &caller.without_redirect();

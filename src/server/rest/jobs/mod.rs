@@ -38,6 +38,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = endpoints![
     leases::release_job,
     leases::suspend_job,
     leases::report_jobs,
+    leases::heartbeat_jobs,
     leases::record_steps_of_jobs
 ];
 

@@ -60,6 +60,8 @@ export function JobPage({ id }: { id: string }) {
                     [t.workflows.concurrencyKey, job.concurrency_key],
                     [t.jobs.command, job.command && <code>{[job.command].flat().join(" ")}</code>],
                     [t.jobs.handler, job.handler],
+                    [t.jobs.failureHandler, job.failure_handler],
+                    [t.jobs.failureOf, job.failure_of && <ItemLink page="jobs" item={{ id: job.failure_of.job_id }} />],
                     [t.jobs.image, job.container?.image],
                     [t.run, job.run && <ItemLink page="runs" item={{ id: job.run }} />],
                     [t.jobs.parent, job.parent && <ItemLink page="jobs" item={{ id: job.parent }} />],
