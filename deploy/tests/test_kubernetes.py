@@ -301,9 +301,22 @@ class ExecutorTest(unittest.TestCase):
             pod.exit(0, "Completed", message)
         self.assertEqual(self.ended_attempt(fits)["result"], largest)
         for job in [truncated, cut]:
-            self.assert_ends(job, "failed", "less than 4096 bytes", 0)
+            self.assert_ends(job, "failed", "4095 bytes", 0)
         self.assert_ends(printed, "succeeded", exit_code=0)
         self.assertEqual(self.ended_attempt(printed)["result"], [1])
+
+    def test_result_rules_are_those_of_commands(self):
+        scalar, invalid, large = [self.submit(attempts=3) for _ in range(3)]
+        for job, message in [(scalar, "5"), (invalid, "[3"), (large, None)]:
+            pod = Pod(self, job).start()
+            pod.print('{"done": 0}')
+            pod.print(json.dumps(list(range(20_000))))
+            pod.exit(0, "Completed", message)
+        self.assertEqual(self.ended_attempt(scalar)["result"], 5)
+        self.assert_ends(invalid, "failed", "is not JSON", 0)
+        self.assert_ends(large, "succeeded", "printed is too large", 0)
+        self.assertNotIn("result", self.ended_attempt(large))
+        self.wait_for_log(large, "printed is too large")
 
     def test_failures_name_their_cause(self):
         cases = [

@@ -311,6 +311,13 @@ impl Attempt<'_> {
                     ..base(ReportKind::Complete)
                 });
             }
+            Outcome::ResultDropped(error) => {
+                return Some(proto::FinishJobRequest {
+                    error,
+                    exit_code: Some(0),
+                    ..base(ReportKind::Complete)
+                });
+            }
             Outcome::Exited(0) => {
                 return Some(proto::FinishJobRequest {
                     exit_code: Some(0),

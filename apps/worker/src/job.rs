@@ -42,8 +42,11 @@ pub enum Outcome {
     Done(Bytes),
     /// The process exited with this code. A nonzero code is a failure.
     Exited(i32),
-    /// The process exited with code 0 and printed a result of at most 64 KiB.
+    /// The process exited with code 0 and printed or wrote a result of at most 64 KiB.
     Printed(Bytes),
+    /// The process exited with code 0, but its result cannot be kept. The attempt succeeds, and
+    /// stores this reason as its error.
+    ResultDropped(String),
     /// Failed. Counts as an attempt, unless [`Failure::release`] is set.
     Failed(Failure),
     /// Stopped on request. Holds the exit code if the job was a process.

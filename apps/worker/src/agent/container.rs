@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use boomerang_core::IdempotencyHash;
 use boomerang_wire::proto;
-use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::Result;
@@ -16,14 +15,13 @@ use super::exec::Exec;
 use super::flags::Flags;
 use super::kubernetes::Api;
 use super::lock_file::LockFile;
+use super::result::ResultFile;
 use crate::job::{Failure, Job, Outcome};
 
 const CLUSTER_LABEL: &str = "boomerang/cluster";
 const JOB_ID_LABEL: &str = "boomerang/job-id";
 pub(super) const CLAIM_LABEL: &str = "boomerang/claim";
 const WORKER_LABEL: &str = "boomerang/worker";
-/// Names the file to which a container writes its result.
-pub(super) const RESULT_VARIABLE: &str = "BOOMERANG_RESULT_FILE";
 const REMOVE_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// A job that keeps being declined fails an attempt at every multiple of this many claims. That
 /// takes at least eight minutes, in which another worker can claim the job.
@@ -148,8 +146,8 @@ pub(super) enum Cause {
 #[derive(Serialize, Deserialize)]
 pub(super) enum Exit {
     Code(i32),
-    /// Exit code 0, with a result.
-    Result(Bytes),
+    /// Exit code 0.
+    Succeeded(ResultFile),
     Failed(Cause, Option<i32>),
     /// The executor cannot run the job now, but may be able to later.
     Unavailable(String),
@@ -165,7 +163,7 @@ impl Exit {
     pub fn outcome(self, job: &Job, observed: Outcome) -> Outcome {
         let (exit_code, outcome) = match self {
             Self::Code(code) => (Some(code), Outcome::Exited(code)),
-            Self::Result(result) => (Some(0), Outcome::Printed(result)),
+            Self::Succeeded(_) => (Some(0), Outcome::Exited(0)),
             Self::Failed(cause, exit_code) => {
                 (exit_code, Outcome::Failed(Failure { exit_code, ..Failure::new(cause) }))
             }
@@ -174,7 +172,6 @@ impl Exit {
         match observed {
             Outcome::Stopped(_) => Outcome::Stopped(exit_code),
             Outcome::Failed(_) | Outcome::Unknown => observed,
-            Outcome::Printed(_) if matches!(outcome, Outcome::Exited(0)) => observed,
             _ => outcome,
         }
     }

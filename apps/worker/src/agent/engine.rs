@@ -7,8 +7,9 @@ use boomerang_wire::proto::container::Pull;
 use serde_json::Value;
 
 use super::Result;
-use super::container::{Cause, Container, Exit, RESULT_VARIABLE, Selector};
+use super::container::{Cause, Container, Exit, Selector};
 use super::exec::Exec;
+use super::result::{RESULT_VARIABLE, container_file};
 use super::shim::Commands;
 use crate::job::{Job, Outcome};
 
@@ -160,7 +161,8 @@ impl Engine {
     ) -> Result<Commands> {
         let Container { name, labels, image, resources, user, mut exec } = container;
         let EngineFlags { pids_limit, network, mount, device, .. } = &self.flags;
-        exec.env.insert(RESULT_VARIABLE.into(), "/dev/stdout".into());
+        let result_file = container_file(name);
+        exec.env.insert(RESULT_VARIABLE.into(), result_file.clone());
         let env_file = Some(
             exec.env
                 .iter()
@@ -212,7 +214,14 @@ impl Engine {
         argv.extend(exec.argv);
         let run = Exec { env_file, input: exec.input, ..run };
         let inspect = self.command(&["container", "inspect", "--format={{json .State}}", name]);
-        Ok(Commands { run, inspect: Some(inspect), remove: Some(self.remove_command(name)) })
+        // A mount would not work, because the engine may see another file system than the worker.
+        let copy_result = self.command(&["cp", &format!("{name}:{result_file}"), "-"]);
+        Ok(Commands {
+            run,
+            inspect: Some(inspect),
+            copy_result: Some(copy_result),
+            remove: Some(self.remove_command(name)),
+        })
     }
 
     /// Finds out how the container ended, after the engine's `run` command did not succeed.

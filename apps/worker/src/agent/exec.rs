@@ -13,9 +13,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use rustix::process::Pid;
 use serde::{Deserialize, Serialize};
+use tokio::io::AsyncReadExt;
 
 use super::Result;
 use super::cgroup::Cgroup;
+use super::result::ResultDirectory;
 use crate::os;
 
 pub(super) const SUBCOMMAND: &str = "internal-exec";
@@ -33,6 +35,8 @@ pub(super) struct Exec {
     pub input: Bytes,
     pub user: Option<User>,
     pub cgroup: Option<Cgroup>,
+    /// Set if the command is the job itself, rather than a container executor.
+    pub result_directory: Option<ResultDirectory>,
     /// Prevents the command from gaining privileges through setuid programs. Must be false when the
     /// command is the container engine, because rootless Podman needs setuid helpers.
     pub no_new_privileges: bool,
@@ -72,19 +76,24 @@ impl User {
 }
 
 impl Exec {
+    /// Removes the cgroup and the result directory, once the command's processes have exited.
+    pub fn clean_up(&self) {
+        self.cgroup.iter().for_each(Cgroup::remove);
+        self.result_directory.iter().for_each(ResultDirectory::remove);
+    }
+
     /// Starts the command as the leader of a new process group. The caller must reap it.
     ///
     /// The serialized `Exec` is sent on standard input, ahead of the command's own input. It is not
     /// passed as arguments, because other users could see them. Nor does the helper start with the
     /// job's environment, which could affect it while it is still privileged.
-    pub fn spawn(mut self) -> Result<Pid> {
-        let input = std::mem::take(&mut self.input);
-        let spec = serde_json::to_vec(&self)?;
+    pub fn spawn(&self) -> Result<Pid> {
+        let spec = serde_json::to_vec(&Self { input: Bytes::new(), ..self.clone() })?;
         let mut command = Command::new(os::own_executable()?);
         command.arg(SUBCOMMAND).env_clear().process_group(0).stdin(Stdio::piped());
         let mut child = command.spawn()?;
         let mut stdin = child.stdin.take().expect("stdin is piped");
-        let bytes = [&spec.len().to_ne_bytes()[..], &spec, &input].concat();
+        let bytes = [&spec.len().to_ne_bytes()[..], &spec, &self.input].concat();
         // Write from a thread, because the command may never read its input.
         std::thread::Builder::new().spawn(move || stdin.write_all(&bytes))?;
         Ok(Pid::from_child(&child))
@@ -92,6 +101,11 @@ impl Exec {
 
     /// Runs a short command without the helper, and returns its standard output.
     pub async fn output(&self) -> Result<String> {
+        Ok(String::from_utf8_lossy(&self.output_up_to(usize::MAX).await?).into_owned())
+    }
+
+    /// Like [`Self::output`], but kills the command once it has printed `bytes_max` bytes.
+    pub async fn output_up_to(&self, bytes_max: usize) -> Result<Vec<u8>> {
         let name = self.argv[..2].join(" ");
         let mut command = tokio::process::Command::new(&self.argv[0]);
         command.args(&self.argv[1..]).env_clear().envs(&self.env);
@@ -100,14 +114,26 @@ impl Exec {
         let (reader, mut writer) = io::pipe()?;
         writer.write_all(&self.input)?;
         drop(writer);
-        let output = tokio::time::timeout(OUTPUT_TIMEOUT, command.stdin(reader).output()).await;
-        let output = output.map_err(|_| format!("'{name}' did not respond"))?;
-        let output = output.map_err(|error| format!("cannot run '{name}': {error}"))?;
-        if !output.status.success() {
-            let error = String::from_utf8_lossy(&output.stderr);
+        command.stdin(reader).stdout(Stdio::piped()).stderr(Stdio::piped());
+        let mut child = command.spawn().map_err(|error| format!("cannot run '{name}': {error}"))?;
+        let mut stdout = child.stdout.take().expect("stdout is piped").take(bytes_max as u64);
+        let run = async {
+            let mut output = Vec::new();
+            let mut read = std::pin::pin!(stdout.read_to_end(&mut output));
+            let mut exit = std::pin::pin!(child.wait_with_output());
+            let exit = tokio::select! {
+                count = &mut read => if count? < bytes_max { Some(exit.await?) } else { None },
+                exit = &mut exit => read.await.and(exit).map(Some)?,
+            };
+            io::Result::Ok((exit, output))
+        };
+        let ended = tokio::time::timeout(OUTPUT_TIMEOUT, run).await;
+        let (exit, output) = ended.map_err(|_| format!("'{name}' did not respond"))??;
+        if let Some(exit) = exit.filter(|exit| !exit.status.success()) {
+            let error = String::from_utf8_lossy(&exit.stderr);
             return Err(format!("'{name}' failed: {}", error.trim()).into());
         }
-        Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+        Ok(output)
     }
 }
 

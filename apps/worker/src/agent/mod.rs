@@ -14,6 +14,7 @@
 //! - `flags`, `allow`: configuration
 //! - `health`: the health check for containers
 //! - `runner`: turns a job into a shim spec, and supervises the shim
+//! - `result`: finds a job's result in its result file or its output
 //! - `shim`, `exec`, `tree`, `cgroup`: process management
 //! - `engine`, `kubernetes`: the container executors
 //! - `container`, `lock_file`: what the executors share
@@ -26,8 +27,8 @@ mod exec;
 mod flags;
 mod health;
 mod kubernetes;
-mod last_line;
 mod lock_file;
+mod result;
 mod runner;
 mod shim;
 mod tree;

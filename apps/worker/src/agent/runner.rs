@@ -7,7 +7,6 @@ use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
 use boomerang_wire::proto;
-use bytes::Bytes;
 use rustix::process::{Pid, Signal, geteuid, kill_process};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader};
 use tokio::net::UnixStream;
@@ -23,7 +22,7 @@ use super::engine::Engine;
 use super::exec::Exec;
 use super::flags::Flags;
 use super::kubernetes::{Api, helper};
-use super::last_line::LastLine;
+use super::result::{self, OutputScanner, Printed, RESULT_VARIABLE, ResultDirectory, ResultFile};
 use super::shim::{self, Commands, ExitReport, ShimSpec};
 use crate::job::{Failure, Job, Outcome, Runner};
 use crate::settings::Settings;
@@ -35,6 +34,25 @@ pub(super) struct ProcessRunner {
     cgroup: Option<Cgroup>,
     /// `None` if no image is allowed.
     containers: Option<Arc<Containers>>,
+}
+
+/// What the agent has observed of a job's shim.
+struct Observed {
+    outcome: Outcome,
+    printed: Printed,
+    result_file: ResultFile,
+    /// See [`ExitReport::container_state`].
+    container_state: String,
+}
+
+impl Observed {
+    /// The attempt's outcome, with its result.
+    async fn into_outcome(self, job: &Job) -> Outcome {
+        match self.outcome {
+            Outcome::Exited(0) => result::outcome(job, self.result_file, self.printed).await,
+            outcome => outcome,
+        }
+    }
 }
 
 impl Runner for ProcessRunner {
@@ -82,7 +100,6 @@ impl ProcessRunner {
         if input.container.is_none() && command.argv.is_empty() && command.shell.is_empty() {
             return Ok(outcome_without_command(&input.handler));
         }
-        let capacity = &self.settings.capacity;
         self.allowlist.check(&command, input.container.as_ref())?;
         let argv = if command.shell.is_empty() {
             command.argv
@@ -101,15 +118,7 @@ impl ProcessRunner {
 
         let Some(image) = input.container else {
             let user = self.allowlist.resolve_user(&command.user, geteuid().as_raw())?;
-            let resources = limits(&resources, capacity.cpu_millis, capacity.memory_bytes);
-            let cgroup =
-                self.cgroup.as_ref().map(|parent| parent.child(&name, &resources)).transpose()?;
-            let run = Exec { user, cgroup: cgroup.clone(), no_new_privileges: true, ..exec };
-            return self
-                .supervise(job, Commands { run, inspect: None, remove: None }, None)
-                .await
-                .map(|(outcome, _)| outcome)
-                .inspect_err(|_| cgroup.iter().for_each(Cgroup::remove));
+            return self.run_command(job, &name, &resources, Exec { user, ..exec }).await;
         };
         if !command.user.is_empty() {
             self.allowlist.check_user(&command.user)?;
@@ -134,6 +143,27 @@ impl ProcessRunner {
         }
     }
 
+    async fn run_command(
+        &self,
+        job: &Job,
+        name: &str,
+        resources: &proto::Resources,
+        exec: Exec,
+    ) -> Result<Outcome> {
+        let uid = exec.user.map_or(geteuid().as_raw(), |user| user.uid);
+        let directory = ResultDirectory::create(name, uid)?;
+        let mut run = Exec { no_new_privileges: true, ..exec };
+        run.env.insert(RESULT_VARIABLE.into(), directory.file().display().to_string());
+        run.result_directory = Some(directory);
+        let capacity = &self.settings.capacity;
+        let resources = limits(resources, capacity.cpu_millis, capacity.memory_bytes);
+        let cgroup = self.cgroup.as_ref().map(|parent| parent.child(name, &resources));
+        run.cgroup = cgroup.transpose().inspect_err(|_| run.clean_up())?;
+        let commands = Commands { run: run.clone(), ..Commands::default() };
+        let observed = self.supervise(job, commands, None).await.inspect_err(|_| run.clean_up())?;
+        Ok(observed.into_outcome(job).await)
+    }
+
     async fn run_on_engine(
         &self,
         engine: &Engine,
@@ -153,12 +183,12 @@ impl ProcessRunner {
         container.resources = limits(&container.resources, cpu_millis, memory_bytes);
         let image = container.image.image.clone();
         let commands = engine.commands(container, &capabilities)?;
-        let (observed, state) = self.supervise(job, commands, None).await?;
-        if matches!(observed, Outcome::Exited(0) | Outcome::Printed(_)) {
-            return Ok(observed);
+        let observed = self.supervise(job, commands, None).await?;
+        if matches!(observed.outcome, Outcome::Exited(0)) {
+            return Ok(observed.into_outcome(job).await);
         }
-        let exit = engine.exit(job, &image, &observed, &state).await;
-        Ok(exit.outcome(job, observed))
+        let exit = engine.exit(job, &image, &observed.outcome, &observed.container_state).await;
+        Ok(exit.outcome(job, observed.outcome))
     }
 
     async fn run_on_kubernetes(
@@ -177,7 +207,12 @@ impl ProcessRunner {
             never = api.keep_alive(container.name, lease) => match never {},
         };
         let exit = exit.unwrap_or_else(|| Exit::failed("the job's Kubernetes helper process died"));
-        Ok(exit.outcome(job, supervised?.0))
+        let mut observed = supervised?;
+        if let Exit::Succeeded(file) = &exit {
+            observed.result_file = file.clone();
+        }
+        observed.outcome = exit.outcome(job, observed.outcome);
+        Ok(observed.into_outcome(job).await)
     }
 
     fn job_env(&self, job: &Job) -> BTreeMap<String, String> {
@@ -199,14 +234,14 @@ impl ProcessRunner {
             .collect()
     }
 
-    /// Runs the commands under a shim, and returns the outcome and the container's state. Standard
-    /// error goes to `stderr`, or else to the job log. An error means that nothing was started.
+    /// Runs the commands under a shim. Standard error goes to `stderr`, or else to the job log. An
+    /// error means that nothing was started.
     async fn supervise(
         &self,
         job: &Job,
         commands: Commands,
         stderr: Option<OwnedFd>,
-    ) -> Result<(Outcome, String)> {
+    ) -> Result<Observed> {
         let (mut socket, shim_socket) = UnixStream::pair()?;
         let mut copy_tasks = JoinSet::new();
         let mut output = |stderr| {
@@ -265,11 +300,9 @@ impl ProcessRunner {
         let results = tokio::time::timeout(log::APPEND_TIMEOUT, copy_tasks.join_all())
             .await
             .unwrap_or_default();
-        let outcome = match (outcome, results.into_iter().flatten().next()) {
-            (Outcome::Exited(0), Some(result)) => Outcome::Printed(result),
-            (outcome, _) => outcome,
-        };
-        Ok((outcome, report.unwrap_or_default().container_state))
+        let printed = results.into_iter().flatten().next().unwrap_or_default();
+        let ExitReport { result_file, container_state, .. } = report.unwrap_or_default();
+        Ok(Observed { outcome, printed, result_file, container_state })
     }
 }
 
@@ -321,15 +354,15 @@ fn outcome(report: &ExitReport) -> Outcome {
     }
 }
 
-/// Copies an output stream to the job log. Returns its last line of JSON, if any.
-async fn copy_output(mut pipe: pipe::Receiver, job: Job, stderr: bool) -> Option<Bytes> {
-    let mut last_line = LastLine::default();
+/// Copies an output stream to the job log. Returns `None` for standard error.
+async fn copy_output(mut pipe: pipe::Receiver, job: Job, stderr: bool) -> Option<Printed> {
+    let mut scanner = OutputScanner::default();
     let mut buffer = vec![0; log::CHUNK_BYTES];
     while let Ok(length @ 1..) = pipe.read(&mut buffer).await {
         job.0.log.write(&buffer[..length], stderr).await;
         if !stderr {
-            last_line.push(&buffer[..length]);
+            scanner.push(&buffer[..length]);
         }
     }
-    last_line.result()
+    (!stderr).then(|| scanner.finish())
 }

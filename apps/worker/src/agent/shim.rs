@@ -21,6 +21,7 @@ use tokio::time::{sleep, timeout};
 
 use super::cgroup::Cgroup;
 use super::exec::Exec;
+use super::result::ResultFile;
 use super::{Result, tree};
 use crate::lease::{Deadlines, now, sleep_until};
 use crate::os;
@@ -30,13 +31,16 @@ const KILL_RETRY_INTERVAL: Duration = Duration::from_millis(10);
 /// How often to look for orphans on a system where the shim cannot adopt them.
 const ORPHAN_POLL_INTERVAL: Duration = Duration::from_millis(100);
 const KILL_TIMEOUT: Duration = Duration::from_secs(20);
-const REMOVE_TRIES: u32 = 5;
+const ENGINE_TRIES: u32 = 5;
+const ENGINE_BACKOFF: Duration = Duration::from_millis(200);
 
-#[derive(Serialize, Deserialize)]
+#[derive(Default, Serialize, Deserialize)]
 pub(super) struct Commands {
     pub run: Exec,
     /// The command that prints the container's state, if `run` does not succeed.
     pub inspect: Option<Exec>,
+    /// The command that prints the container's result file, if `run` succeeds.
+    pub copy_result: Option<Exec>,
     /// The command that kills and removes the container, if any. It is needed because a container
     /// is not a descendant of the shim, so killing the process tree does not stop it.
     pub remove: Option<Exec>,
@@ -62,6 +66,7 @@ pub(super) struct ExitReport {
     pub container_leaked: bool,
     /// The output of [`Commands::inspect`], or empty.
     pub container_state: String,
+    pub result_file: ResultFile,
 }
 
 pub(super) async fn send(
@@ -82,9 +87,9 @@ pub(super) async fn main() -> Result<ExitCode> {
         std::os::unix::net::UnixStream::from(std::io::stdin().as_fd().try_clone_to_owned()?);
     socket.set_nonblocking(true)?;
     let mut agent = BufReader::new(UnixStream::from_std(socket)?).lines();
-    let ShimSpec { commands: Commands { run, inspect, remove }, mut deadlines, grace } =
+    let ShimSpec { commands: Commands { run, inspect, copy_result, remove }, mut deadlines, grace } =
         serde_json::from_str(&agent.next_line().await?.ok_or("the agent sent no spec")?)?;
-    let cgroup = run.cgroup.clone();
+    let cgroup = &run.cgroup;
     let mut report = ExitReport::default();
     // Adopt orphans, so that none escapes the process tree. Skip this for containers, because the
     // engine's helper processes may also serve other containers and must not be killed with this
@@ -152,10 +157,16 @@ pub(super) async fn main() -> Result<ExitCode> {
                 state = inspect.output() => report.container_state = state.unwrap_or_default(),
             }
         }
+        if report.code == Some(0) && !report.stopped && agent_connected {
+            report.result_file = match &run.result_directory {
+                Some(directory) => directory.read(),
+                None => copy_result_file(copy_result.as_ref()).await,
+            };
+        }
         report.container_leaked = !remove_container(remove.as_ref()).await;
     }
     report.out_of_memory = cgroup.iter().any(Cgroup::ran_out_of_memory);
-    cgroup.iter().for_each(Cgroup::remove);
+    run.clean_up();
     send(agent.get_mut(), &report).await?;
     Ok(ExitCode::SUCCESS)
 }
@@ -176,11 +187,25 @@ fn reap(command: Pid, code: &mut Option<i32>) -> bool {
     }
 }
 
+/// Reads the container's result file, with retries, because a failure repeats the job.
+async fn copy_result_file(copy: Option<&Exec>) -> ResultFile {
+    let mut file = ResultFile::Unused;
+    let Some(copy) = copy else { return file };
+    for attempt in 0..ENGINE_TRIES {
+        sleep(ENGINE_BACKOFF * attempt).await;
+        file = ResultFile::copy_from_container(copy).await;
+        if !matches!(file, ResultFile::Unreadable(_)) {
+            break;
+        }
+    }
+    file
+}
+
 /// Removes the container, with retries. Returns true if it was removed or there is none.
 async fn remove_container(remove: Option<&Exec>) -> bool {
     let Some(remove) = remove else { return true };
-    for attempt in 0..REMOVE_TRIES {
-        sleep(Duration::from_millis(200) * attempt).await;
+    for attempt in 0..ENGINE_TRIES {
+        sleep(ENGINE_BACKOFF * attempt).await;
         if remove.output().await.is_ok() {
             return true;
         }
@@ -200,7 +225,7 @@ pub(super) async fn clean_up_after_failure(shim: Pid, commands: &Commands) -> bo
         }
     };
     let all_killed = timeout(KILL_TIMEOUT, kill_all).await.is_ok();
-    cgroup.iter().for_each(Cgroup::remove);
+    commands.run.clean_up();
     // Without a cgroup or container, an orphan that started its own session cannot be found.
     remove_container(commands.remove.as_ref()).await
         && all_killed

@@ -53,7 +53,10 @@ async fn command_gets_its_environment_and_output_is_logged() {
     let report = fixture.run(proto::Job { headers: Some(headers), ..env }).await;
     let expected_env = "A=b\nBOOMERANG_CORRELATION_ID=order-7\nBOOMERANG_JOB_ATTEMPT=1\nBOOMERANG_JOB_FENCE=1.7\nBOOMERANG_JOB_ID=j1\n\
                BOOMERANG_JOB_WORKER=w\nTRACEPARENT=00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01\n";
-    assert_eq!((report.outcome(), report.log_tail), (Outcome::Complete, expected_env.into()));
+    assert_eq!(report.outcome(), Outcome::Complete);
+    let printed = String::from_utf8_lossy(&report.log_tail);
+    let printed = printed.lines().filter(|line| !line.starts_with("BOOMERANG_RESULT_FILE="));
+    assert_eq!(Vec::from_iter(printed), Vec::from_iter(expected_env.lines()));
     assert!(
         fixture
             .read("log")
@@ -69,25 +72,32 @@ async fn command_gets_its_environment_and_output_is_logged() {
 }
 
 #[tokio::test]
-async fn last_json_line_becomes_result() {
+async fn command_follows_the_result_rules() {
     let fixture = Fixture::new().await;
     let _agent = fixture.agent(&["--allow-shell"]);
-    // A line of 70,000 bytes exceeds the 64 KiB limit for a result.
-    for (line, result, code) in [
-        ("seq 50000; echo '[1]'; echo '[2]' >&2", "[1]", 0),
-        ("echo '[1]'; echo '[info] done'", "[1]", 0),
-        ("echo '[1]'; printf '[%70000s]' 1", "", 0),
-        ("echo '[1]'; printf '[%70000s' 1.", "", 0),
-        ("echo '[1]'; printf '[INFO] %70000s' done", "[1]", 0),
-        ("echo '[1]'; exit 3", "", 3),
-    ] {
-        let report = fixture.run(shell(line)).await;
-        assert_eq!(
-            (&report.result[..], report.exit_code),
-            (result.as_bytes(), Some(code)),
-            "{line}"
-        );
-    }
+    crate::results::check_result_rules(&fixture, shell).await;
+
+    let report = fixture.run(shell(r#"echo "[\"$BOOMERANG_RESULT_FILE\"]""#)).await;
+    let [file]: [std::path::PathBuf; 1] = serde_json::from_slice(&report.result).unwrap();
+    assert!(!file.parent().unwrap().exists(), "the directory should be removed");
+}
+
+#[tokio::test]
+#[ignore = "ci: needs root"]
+async fn result_file_reveals_no_file_of_another_user() {
+    let fixture = Fixture::new().await;
+    let _agent = fixture.agent(&["--allow-shell", "--default-user=54321"]);
+    let report = fixture.run(shell("echo 1 >$BOOMERANG_RESULT_FILE")).await;
+    assert_eq!(report.result, "1", "{report:?}");
+
+    std::fs::write(fixture.dir.path().join("result.json"), r#""secret""#).unwrap();
+    let line = format!(
+        "D=$(dirname $BOOMERANG_RESULT_FILE); rmdir $D; ln -s {} $D",
+        fixture.dir.path().display()
+    );
+    let report = fixture.run(shell(&line)).await;
+    assert!(report.error.contains("not a regular file of the job's user"), "{report:?}");
+    assert!(fixture.dir.path().join("result.json").exists());
 }
 
 #[tokio::test]

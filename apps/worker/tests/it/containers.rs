@@ -11,6 +11,7 @@ use boomerang_testkit::{Process, ProcessHandle, Signal};
 use boomerang_wire::proto::{self, container::Pull, finish_job_request::Outcome};
 
 use crate::fixture::{Fixture, TIMEOUT, all_exit_within, job, shell};
+use crate::results::check_result_rules;
 
 fn container(image: &str, line: &str) -> proto::Job {
     let mut job = shell(line);
@@ -91,7 +92,7 @@ async fn docker_container_is_removed_if_agent_is_killed() {
     let run = fixture.read("engine.run");
     let env = fixture.read("engine.env");
     assert!(env.starts_with("600\n") && env.contains("BOOMERANG_JOB_ID=j1\n"), "{env}");
-    assert!(env.contains("BOOMERANG_RESULT_FILE=/dev/stdout\n"), "{env}");
+    assert!(env.contains("BOOMERANG_RESULT_FILE=/tmp/"), "{env}");
     assert!(!env.contains("AGENTS_SECRET") && !run.contains("BOOMERANG_JOB_ID"), "{env}{run}");
     for part in [
         "--log-driver=none --pull=never --cpus=0.5 --memory=134217728",
@@ -106,6 +107,20 @@ async fn docker_container_is_removed_if_agent_is_killed() {
         fixture.read("engine.rm"),
         format!("rm --force --volumes {}\n", run.split(' ').nth(3).unwrap())
     );
+}
+
+#[tokio::test]
+async fn docker_container_follows_the_result_rules() {
+    let fixture = Fixture::new().await;
+    let _agent = agent_with_fake_engine(&fixture, &[]);
+    check_result_rules(&fixture, |line| container("ours/shell", line)).await;
+
+    // If the engine stops responding, a printed line must not replace the result.
+    let down = fixture.dir.path().join("engine.down");
+    let line = format!("echo 1 >$BOOMERANG_RESULT_FILE; echo '[2]'; touch {}", down.display());
+    let report = fixture.run(container("ours/shell", &line)).await;
+    assert!(report.error.starts_with("cannot read $BOOMERANG_RESULT_FILE"), "{report:?}");
+    assert_eq!((report.outcome(), report.permanent), (Outcome::Fail, false));
 }
 
 #[tokio::test]
@@ -297,8 +312,7 @@ async fn manual_real_engine_passes_input_output_and_limits() {
     );
     assert!(engine.fixture.node.borrow().stderr.contains("warning\n"));
 
-    let report = engine.fixture.run(engine.job("echo '[1]'")).await;
-    assert!(report.outcome() == Outcome::Complete && report.result == "[1]", "{report:?}");
+    check_result_rules(&engine.fixture, |line| engine.job(line)).await;
     // The shell buffers endless output until the kernel kills it.
     let report = engine.fixture.run(engine.job("all=$(yes)")).await;
     assert_eq!((report.error.as_str(), report.exit_code), ("out of memory", Some(137)));

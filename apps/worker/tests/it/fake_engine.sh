@@ -4,6 +4,7 @@
 #   LINK.COMMAND     the arguments of the latest such command
 #   LINK.containers  one file per container, with the arguments of its `run` on separate lines
 #   LINK.before      the containers that existed before the latest `run`
+#   LINK.root        the files that the containers of the image ours/shell have written
 #   LINK.down        if this exists, every command fails
 #
 # The image's name selects what a container does.
@@ -21,6 +22,11 @@ case $1 in
 info) echo '{"NCPU": 4, "CpuCfsQuota": true, "MemoryLimit": true, "PidsLimit": true}' ;;
 image) [ "$last" != ours/missing ] || fail 1 "Error: No such image: $last" ;;
 container) cat "$0.state.$last" ;;
+cp)
+    file=${2#*:}
+    [ -e "$0.root$file" ] || fail 1 "Error response from daemon: Could not find the file $file in container ${2%%:*}"
+    tar -cf - -C "$0.root" "${file#/}"
+    ;;
 rm) rm -f "$last" "$0.state.$last" ;;
 ps)
     for name in *; do
@@ -48,6 +54,13 @@ run)
     *' -- ours/unstartable '*)
         state '"created", "ExitCode": 128, "Error": "no such user"'
         fail 125 'error waiting for container: context canceled'
+        ;;
+    *' -- ours/shell '*)
+        mkdir -p "$0.root/tmp"
+        BOOMERANG_RESULT_FILE=$0.root$(sed -n 's/^BOOMERANG_RESULT_FILE=//p' "$0.env") sh -c "$last"
+        code=$?
+        state "\"exited\", \"ExitCode\": $code"
+        exit $code
         ;;
     *' -- ours/hungry '*) state '"exited", "ExitCode": 137, "OOMKilled": true'; exit 137 ;;
     *' -- ours/failing '*) state '"exited", "ExitCode": 125'; exit 125 ;;

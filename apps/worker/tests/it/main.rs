@@ -6,3 +6,4 @@ mod connection;
 mod containers;
 mod fixture;
 mod library;
+mod results;

@@ -17,8 +17,8 @@ use super::api::{Api, container_state, find, text};
 use super::pod_log::PodLog;
 use super::{KubernetesFlags, POLL_INTERVAL};
 use crate::agent::Result;
-use crate::agent::container::{Cause, Exit, RESULT_VARIABLE, Selector};
-use crate::agent::last_line::is_result;
+use crate::agent::container::{Cause, Exit, Selector};
+use crate::agent::result::ResultFile;
 use crate::job::Job;
 use crate::lease::now;
 
@@ -206,26 +206,22 @@ fn exit_of(pod: &Value) -> Option<Exit> {
         None if failed_to_start => Cause::NotStarted(describe(terminated)),
         None if is_invented => Cause::Other(describe(terminated)),
         None => Cause::NotStarted("the pod failed".into()),
-        Some(0) => return Some(result_of(text(&terminated["message"]))),
+        Some(0) => return Some(Exit::Succeeded(result_file(text(&terminated["message"])))),
         Some(_) if reason == "OOMKilled" => Cause::OutOfMemory,
         Some(code) => return Some(Exit::Code(code)),
     };
     Some(Exit::Failed(cause, code))
 }
 
-fn result_of(message: &str) -> Exit {
-    if message.is_empty() {
-        return Exit::Code(0);
+fn result_file(message: &str) -> ResultFile {
+    let bytes_max = MESSAGE_BYTES_MAX - 1;
+    match ResultFile::parse(message.as_bytes(), bytes_max) {
+        ResultFile::Invalid(reason) if message.len() <= bytes_max => ResultFile::Invalid(format!(
+            "{reason}; Kubernetes keeps at most {bytes_max} bytes of it, and fewer in a pod with \
+             sidecars"
+        )),
+        file => file,
     }
-    if message.len() < MESSAGE_BYTES_MAX && is_result(message.trim().as_bytes()) {
-        return Exit::Result(message.trim().to_owned().into());
-    }
-    let error = format!(
-        "the result in ${RESULT_VARIABLE} is too large or invalid: Kubernetes needs a JSON object \
-         or array of less than {MESSAGE_BYTES_MAX} bytes; store a larger result elsewhere, and \
-         return its location"
-    );
-    Exit::Failed(Cause::Other(error), Some(0))
 }
 
 fn describe(cause: &Value) -> String {

@@ -23,8 +23,9 @@ use tokio::time::{sleep, timeout};
 
 pub(super) use self::api::Api;
 use super::Result;
-use super::container::{Container, RESULT_VARIABLE, Selector};
+use super::container::{Container, Selector};
 use super::exec::Exec;
+use super::result::RESULT_VARIABLE;
 use super::shim::Commands;
 use crate::lease::{Lease, now};
 
@@ -86,7 +87,11 @@ impl Api {
             })
         };
         let manifest = manifest(container, active_seconds(lease, now()), grace)?;
-        Ok(Commands { run: command(Some(manifest))?, inspect: None, remove: Some(command(None)?) })
+        Ok(Commands {
+            run: command(Some(manifest))?,
+            remove: Some(command(None)?),
+            ..Commands::default()
+        })
     }
 
     /// Updates the Job's deadline whenever the lease changes. Call this when the Job is created,
