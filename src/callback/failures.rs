@@ -10,6 +10,7 @@ use std::time::Duration;
 use boomerang_base::budget::Exhausted;
 use boomerang_core::causes::{causes, find_cause, root_cause};
 use boomerang_core::{Failure, FailureClass};
+use rustls::CertificateError;
 
 use crate::connect::ConnectTimeout;
 use crate::dns::ResolveError;
@@ -150,8 +151,27 @@ fn io_class(kind: ErrorKind) -> FailureClass {
 }
 
 fn describe_tls_error(error: &rustls::Error) -> String {
-    match error {
-        rustls::Error::InvalidCertificate(_) => format!("TLS certificate rejected: {error}"),
-        _ => format!("TLS handshake failed: {error}"),
-    }
+    let rustls::Error::InvalidCertificate(rejection) = error else {
+        return format!("TLS handshake failed: {error}");
+    };
+    let cause = match rejection {
+        CertificateError::Other(other) => other.0.downcast_ref::<webpki::Error>(),
+        _ => None,
+    };
+    let problem = match (rejection, cause) {
+        (CertificateError::UnknownIssuer, _) => {
+            return "TLS certificate rejected: its issuer is not trusted; add the issuer to the \
+                    node's SSL_CERT_FILE, or for a broker, pass it as --broker-ca (tls.ca)"
+                .to_owned();
+        }
+        (_, Some(webpki::Error::CaUsedAsEndEntity)) => {
+            "is a CA certificate, as a self-signed one usually is"
+        }
+        (_, Some(webpki::Error::UnsupportedCertVersion)) => "is an X.509 v1 certificate",
+        _ => return format!("TLS certificate rejected: {error}"),
+    };
+    format!(
+        "TLS certificate rejected: it {problem}; replace it, or for a broker, pin it: pass the \
+         server's own certificate as --broker-ca (tls.ca)"
+    )
 }

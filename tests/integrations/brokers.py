@@ -324,7 +324,7 @@ class Scenarios:
         # The same name, but another key.
         body["tls"]["ca"] = SelfSignedCertificates(self.addCleanup).server_cert.read_text()
         self.put_destination(body)
-        self.assert_fails("certificate")
+        self.assert_fails("--broker-ca")
         self.assertEqual([message.body for message in broker.consume(self.topic)], [b"hello"])
 
     def test_server_name_replaces_the_host(self):

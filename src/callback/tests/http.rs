@@ -668,7 +668,7 @@ async fn untrusted_certificate_fails_as_unreachable() {
         assert_failed(
             result,
             FailureClass::Unreachable,
-            &["TLS certificate rejected", "UnknownIssuer"],
+            &["TLS certificate rejected", "issuer is not trusted", "SSL_CERT_FILE"],
         );
         assert!(recorded.try_recv().is_err());
     }
