@@ -263,8 +263,8 @@ fn first_value(text: &[u8]) -> Option<Printed> {
         }
         // `is_eof` alone would not recognize JSON that was cut inside a number.
         Err(error) => {
-            let lines = text.split(|byte| *byte == b'\n');
-            let end = (lines.clone().count(), lines.last().map_or(0, <[u8]>::len));
+            let mut lines = text.split(|byte| *byte == b'\n');
+            let end = (lines.clone().count(), lines.next_back().map_or(0, <[u8]>::len));
             let is_cut = error.is_eof() || (error.line(), error.column()) >= end;
             (text.len() > RESULT_BYTES_MAX && is_cut).then_some(Printed::TooLarge)
         }
