@@ -576,14 +576,17 @@ func paginate[T any](
 ) iter.Seq2[*T, error] {
 	return func(yield func(*T, error) bool) {
 		r := first
-		if strings.HasPrefix(r.path, "/v1/runs/%s") && strings.Contains(r.args[0], "key:") {
-			// Resolve the key once, so that all pages belong to the same run.
-			run, err := c.GetRun(ctx, r.args[0])
+		owner, _, _ := strings.Cut(r.path, "/%s/")
+		if (owner == "/v1/runs" || owner == "/v1/jobs") && len(r.args) > 0 &&
+			strings.Contains(r.args[0], "key:") {
+			// Resolve the key once, so that all pages belong to the same run or job.
+			get := request{method: http.MethodGet, path: owner + "/%s", args: r.args[:1]}
+			item, err := fetch[struct{ ID string }](ctx, c, get)
 			if err != nil {
 				yield(nil, err)
 				return
 			}
-			r.args = []string{run.ID}
+			r.args = []string{item.ID}
 		}
 		for {
 			items, next, err := fetchPage[*T](ctx, c, r, field)

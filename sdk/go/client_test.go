@@ -429,3 +429,20 @@ func TestNodeAcceptsEveryWorkflowField(t *testing.T) {
 		&PutWorkflowOptions{Secret: "s", ValidateOnly: true})
 	equal(t, err, nil)
 }
+
+func TestPagesOfStepsBelongToOneJob(t *testing.T) {
+	var paths []string
+	url := fakeNode(t, func(w http.ResponseWriter, r *http.Request) {
+		paths = append(paths, r.URL.Path)
+		page := object{"id": "j1", "steps": []object{{}}}
+		if !r.URL.Query().Has("cursor") {
+			page["next"] = "2"
+		}
+		check(json.NewEncoder(w).Encode(page))
+	})
+	client := newClient(t, Config{URLs: []string{url}})
+	for _, err := range client.ListJobSteps(t.Context(), JobKey("q", "k"), nil) {
+		check(err)
+	}
+	equal(t, paths, []string{"/v1/jobs/key:k", "/v1/jobs/j1/steps", "/v1/jobs/j1/steps"})
+}
