@@ -20,6 +20,8 @@ type App struct {
 	EnqueueMiddleware []EnqueueMiddleware
 	// Wraps each attempt of the jobs declared with [Define]. The first is the outermost.
 	Middleware []Middleware
+	// Default: values are stored as they are.
+	Codec Codec
 
 	handlers  map[string]Handler
 	queues    []string
@@ -39,8 +41,11 @@ type EnqueueMiddleware func(
 ) error
 
 // Middleware wraps a job's handler. It may replace job.Payload, which next decodes and validates.
-// If the job suspends or snoozes, next returns no result and no error, and [Lease.Suspended] is
-// true.
+// It sees the payload and the result without the app's [Codec].
+//
+// next returns every error that fails the attempt, and a [*PanicError] after a panic; see also
+// [Lease.IsFinal]. If the job suspends, snoozes or is released, next returns no result and no
+// error, and [Lease.Suspended] is true.
 type Middleware func(next Handler) Handler
 
 func (a *App) client() (*Client, error) {
@@ -58,32 +63,25 @@ func (a *App) NewWorker(config WorkerConfig) (*Worker, error) {
 	if err != nil {
 		return nil, err
 	}
-	handlers := map[string]Handler{}
-	maps.Copy(handlers, config.Handlers)
-	for name, handler := range a.handlers {
-		if handler == nil {
-			continue
-		}
+	handlers := wrapHandlers(config.Handlers, nil, nil)
+	for name, handler := range wrapHandlers(a.handlers, a.Middleware, a.Codec) {
 		if handlers[name] != nil {
 			return nil, fmt.Errorf(
 				"boomerang: job %q is both in Handlers and in the app: remove one",
 				name,
 			)
 		}
-		for _, middleware := range slices.Backward(a.Middleware) {
-			handler = middleware(handler)
-		}
 		handlers[name] = handler
 	}
-	config.Handlers = handlers
 	if len(config.Queues) == 0 {
 		config.Queues = a.queues
 	}
-	worker, err := NewWorker(client, config)
+	worker, err := newWorker(client, config, handlers)
 	if err != nil {
 		return nil, err
 	}
 	worker.prepare = a.PutSchedules
+	worker.codec = a.Codec
 	return worker, nil
 }
 
@@ -128,6 +126,13 @@ func (a *App) submit(ctx context.Context, jobs []NewJob, send func(context.Conte
 	)
 }
 
+// encodeJobs returns a copy of the jobs, with the payloads that are stored.
+func (a *App) encodeJobs(ctx context.Context, jobs []NewJob) ([]NewJob, error) {
+	return encodePayloads(jobs, func(payload Value) (Value, error) {
+		return applyCodec(ctx, a.Codec, Codec.Encode, payload)
+	})
+}
+
 // Definition is a job with the payload type In and the result type Out. Both are stored as JSON.
 type Definition[In, Out any] struct {
 	app            *App
@@ -140,6 +145,9 @@ type Definition[In, Out any] struct {
 // Define declares a job, for both producers and workers. name is the job's handler name, and must
 // be unique in the app, or Define panics. handler is nil if another program runs the job. defaults
 // may be nil.
+//
+// A payload or result that JSON would change is rejected, with the path of the field. If the type
+// alone shows that, Define panics.
 //
 // If In has the method "Validate() error", it is called before a job is enqueued and before the
 // handler runs. A job whose payload does not decode or validate fails permanently.
@@ -154,6 +162,9 @@ func Define[In, Out any](
 ) *Definition[In, Out] {
 	if _, exists := app.handlers[name]; exists {
 		panic(fmt.Sprintf("boomerang: job %q is defined twice: use another name", name))
+	}
+	if err := cmp.Or(at("payload", checkType[In]()), at("result", checkType[Out]())); err != nil {
+		panic(fmt.Sprintf("boomerang: invalid type for job %q: %v", name, err))
 	}
 	d := &Definition[In, Out]{app: app, name: name, defaults: *cmp.Or(defaults, &JobOptions{})}
 	d.defaults.Queue = cmp.Or(d.defaults.Queue, "default")
@@ -172,8 +183,7 @@ func Define[In, Out any](
 
 func typedHandler[In, Out any](handler func(context.Context, In) (Out, error)) Handler {
 	return func(ctx context.Context, job *Job, lease *Lease) (any, error) {
-		// The node returns an absent payload as empty text without a content type.
-		if job.ContentType == "" && string(job.Payload.json) == `""` {
+		if job.hasNoPayload() {
 			job.Payload = Value{}
 		}
 		payload, err := decode[In](job.Payload)
@@ -187,13 +197,16 @@ func typedHandler[In, Out any](handler func(context.Context, In) (Out, error)) H
 		if err := lease.settle(err); err != nil || lease.Suspended() {
 			return nil, err
 		}
-		data, err := marshal(result)
+		value, err := encode(result)
 		if err != nil {
-			return nil, Permanent(fmt.Errorf("the result cannot be stored: %w", err))
+			return nil, unstorableResult(Permanent(err))
 		}
-		return Value{json: data}, nil
+		return value, nil
 	}
 }
+
+// The node returns an absent payload as empty text without a content type.
+func (j *Job) hasNoPayload() bool { return j.ContentType == "" && string(j.Payload.json) == `""` }
 
 func validate[T any](payload *T) error {
 	type validator interface{ Validate() error }
@@ -227,11 +240,11 @@ func (d *Definition[In, Out]) WithConcurrencyKey(key func(In) string) *Definitio
 
 // newJob returns a job with the definition's defaults.
 func (d *Definition[In, Out]) newJob(payload In) (NewJob, error) {
-	data, err := marshal(payload)
+	value, err := encode(payload)
 	if err := cmp.Or(validate(&payload), err); err != nil {
 		return NewJob{}, fmt.Errorf("boomerang: invalid payload for job %q: %w", d.name, err)
 	}
-	job := NewJob{Handler: d.name, Payload: Value{json: data}, Labels: map[string]string{}}
+	job := NewJob{Handler: d.name, Payload: value, Labels: map[string]string{}}
 	d.defaults.applyTo(&job)
 	if d.key != nil {
 		job.Key = d.key(payload)
@@ -278,7 +291,11 @@ func (d *Definition[In, Out]) EnqueueMany(
 		}
 		opts.applyTo(&jobs[i])
 	}
-	return handles, d.app.submit(ctx, jobs, func(ctx context.Context) (err error) {
+	return handles, d.app.submit(ctx, jobs, func(ctx context.Context) error {
+		jobs, err := d.app.encodeJobs(ctx, jobs)
+		if err != nil {
+			return fmt.Errorf("boomerang: %w", err)
+		}
 		results := make([]Result[JobCreated], 1)
 		if len(jobs) == 1 {
 			// Unlike CreateJobs, this shares a request with concurrent calls.
@@ -329,7 +346,10 @@ func (d *Definition[In, Out]) Schedule(
 		}
 		jobs := []NewJob{job}
 		return d.app.submit(ctx, jobs, func(ctx context.Context) error {
-			_, err := client.PutSchedule(ctx, name, withJob(schedule, &jobs[0]))
+			jobs, err := d.app.encodeJobs(ctx, jobs)
+			if err == nil {
+				_, err = client.PutSchedule(ctx, name, withJob(schedule, &jobs[0]))
+			}
 			return err
 		})
 	}
@@ -401,22 +421,18 @@ func (h *Handle[Out]) Result(ctx context.Context) (result Out, err error) {
 	case job.State != JobStateSucceeded:
 		return result, &JobError{job.ID, string(job.State)}
 	}
-	if result, err = decode[Out](job.LastAttempt.Result); err != nil {
+	value, err := applyCodec(ctx, h.app.Codec, Codec.Decode, job.LastAttempt.Result)
+	if err != nil {
+		return result, fmt.Errorf("boomerang: the result of job %s: %w", job.ID, err)
+	}
+	if result, err = decode[Out](value); err != nil {
 		return result, fmt.Errorf("boomerang: the result of job %s does not fit its type: %w",
 			job.ID, err)
 	}
 	return result, nil
 }
 
-// Signal sends a payload, as JSON, to the job's next [Wait] with this name. It fails with
-// [ErrTooLate] if the job has finished.
-func (h *Handle[Out]) Signal(ctx context.Context, name string, payload any) error {
-	client, err := h.app.client()
-	if err != nil {
-		return err
-	}
-	return client.SignalJob(ctx, h.ID, name, JobSignal{Payload: payload})
-}
+func (h *Handle[Out]) target() (*App, string) { return h.app, h.ID }
 
 // Cancel cancels the job and its unfinished children, as [Client.CancelJob] does.
 func (h *Handle[Out]) Cancel(ctx context.Context) (*JobCancelled, error) {

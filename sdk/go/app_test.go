@@ -165,22 +165,26 @@ func TestValuesSurviveStepsAndCalls(t *testing.T) {
 	roundTrip(t, []string(nil))
 }
 
+// withTotal writes a field that it does not read.
+type withTotal struct{ Count int }
+
+func (w withTotal) MarshalJSON() ([]byte, error) {
+	return json.Marshal(object{"Count": w.Count, "Total": 10 * w.Count})
+}
+
 func TestStoredResultMustFitItsType(t *testing.T) {
 	for _, stored := range []string{`null`, `"ada"`, `{"Name": "ada"}`, `{"Customer": "ada"}`} {
-		_, err := stepResult[order](
-			&JobStep{Kind: JobStepKindRun, Name: "load", Result: Value{json: []byte(stored)}},
-		)
+		step := &JobStep{Kind: JobStepKindRun, Name: "load"}
+		_, err := decodeStep[order](step, Value{json: []byte(stored)})
 		contains(t, err, `step "load" does not fit`)
 	}
 	type extended struct {
 		Customer string
 		Cents    int `json:",omitzero"`
 	}
-	must(
-		stepResult[extended](
-			&JobStep{Kind: JobStepKindRun, Result: Value{json: []byte(`{"Customer":"\":"}`)}},
-		),
-	)
+	step := &JobStep{Kind: JobStepKindRun}
+	must(decodeStep[extended](step, Value{json: []byte(`{"Customer":"\":"}`)}))
+	must(decodeStep[withTotal](step, must(encode(withTotal{2}))))
 }
 
 func TestMisuseOfStepsFailsPermanently(t *testing.T) {
@@ -342,7 +346,7 @@ func TestNoStepStartsAfterCancellation(t *testing.T) {
 	startJob(t, Config{}, func(ctx context.Context) error {
 		lease := LeaseFromContext(ctx)
 		must(
-			Step(ctx, "cancel", func(ctx context.Context) (any, error) {
+			Step(ctx, "cancel", func(ctx context.Context) (*JobCancelled, error) {
 				return lease.worker.client.CancelJob(ctx, lease.jobID)
 			}),
 		)

@@ -45,33 +45,26 @@ func TestReadme(t *testing.T) {
 func TestGuide(t *testing.T) {
 	t.Parallel()
 	const imports = `package billing
-		import ("context"; "crypto/aes"; "crypto/cipher"; "encoding/json"; "errors")
+		import ("context"; "errors")
 		import ("log/slog"; "os"; "testing"; "time")
 		import ("example.com/boomerang"; "example.com/boomerang/boomerangtest")`
-	// The guide's own test runs with its middleware, too.
 	const tests = `
-		func init() {
-			block, _ := aes.NewCipher(make([]byte, 32))
-			aead, _ := cipher.NewGCMWithRandomNonce(block)
-			app.Middleware = append(app.Middleware, reportErrors)
-			encryptPayloads(app, aead)
-		}
 		func TestPaidByHand(t *testing.T) {
 			node := boomerangtest.Start(t)
 			node.StartApp(app, boomerang.WorkerConfig{})
 			job, _ := collect.Enqueue(t.Context(), Invoice{"17", "ada"}, nil)
 			err := markPaid(t.Context(), "17")
-			stored, _ := job.Get(t.Context())
-			result, _ := boomerangtest.Result(node, job)
-			if result != "paid" || json.Valid(stored.Payload.Bytes()) {
-				t.Fatal(result, err, stored.Payload)
+			if result, _ := boomerangtest.Result(node, job); result != "paid" {
+				t.Fatal(result, err)
 			}
 		}`
 	guide := codeBlocks("../../docs/guides/go.md", "go")
+	// The module in internal/thirdparty tests this function.
+	guide = regexp.MustCompile(`(?s)func reportToSentry.*?\n}\n`).ReplaceAllString(guide, "")
 	code := strings.Replace(guide, "package billing", imports, 1) + tests
 	output, err := runInModule(t, "billing_test.go", code, "go test -v -vet=off .")
 	if err != nil || strings.Count(output, "--- PASS") != 2 ||
-		strings.Contains(output, "job failed") {
+		strings.Contains(output, "attempt failed") {
 		t.Fatalf("%v: %s", err, output)
 	}
 }
@@ -83,11 +76,14 @@ func TestCompilerRejectsWrongTypes(t *testing.T) {
 			send.Enqueue(ctx, Email{Recipient: "ada"}, nil)
 			send.Enqueue(ctx, 17, nil)
 			boomerang.Call(ctx, send, "ada", nil)
+			paid := boomerang.DefineSignal[float64]("paid")
+			paid.Send(ctx, send.Handle("id"), true)
 			return send.Handle("id").Result(ctx)
 		}`
 	output, _ := runInModule(t, "main.go", code, "go build .")
 	for _, want := range []string{
 		"unknown field Recipient", "cannot use 17", `cannot use "ada"`, "as int value in return",
+		"cannot use true",
 	} {
 		contains(t, output, want)
 	}

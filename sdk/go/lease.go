@@ -7,7 +7,6 @@ import (
 	"fmt"
 	"io"
 	"net/http"
-	"runtime/debug"
 	"strings"
 	"sync"
 	"time"
@@ -57,6 +56,15 @@ type jobFailure struct {
 }
 
 func (f *jobFailure) Unwrap() error { return f.error }
+
+// asFailure returns the instructions in err, or else the default ones.
+func asFailure(err error) *jobFailure {
+	failure := &jobFailure{error: err}
+	errors.As(err, &failure)
+	return failure
+}
+
+func isPermanent(err error) bool { return asFailure(err).permanent }
 
 // Permanent wraps a handler's error, so that the job fails without further attempts. It returns nil
 // if err is nil.
@@ -109,11 +117,14 @@ type Lease struct {
 	newProgress     signal
 	flushed         signal
 	steps           stepState
+	// Why the handler cannot start. It is set before the middleware runs, which then gets it.
+	startErr error
 
 	mu       sync.Mutex
 	expires  time.Time // Zero once the cluster has rejected the lease as stale.
 	progress *Value    // Not yet acknowledged.
 	log      logBuffer
+	result   encodedResult // What the handler has returned to its middleware.
 }
 
 // logBuffer holds the unsent part of a job log, and the log's tail for the final report.
@@ -172,8 +183,8 @@ func (l *Lease) Remaining() time.Duration {
 // Progress reports a []byte or a JSON value of up to 4 KiB. The latest value is sent within a
 // second, and before the attempt's outcome. Later attempts can read it from [Job.Progress].
 func (l *Lease) Progress(progress any) error {
-	value, err := snapshot(progress, progressBytesMax)
-	if err != nil {
+	value, err := snapshot(progress)
+	if err := cmp.Or(err, value.checkSize(progressBytesMax)); err != nil {
 		return fmt.Errorf("boomerang: the progress cannot be stored: %w", err)
 	}
 	l.mu.Lock()
@@ -248,7 +259,7 @@ func (l *Lease) uploadLog() {
 		l.log.chunks = l.log.chunks[count:]
 		l.mu.Unlock()
 		if l.Remaining() > 0 {
-			l.sendWithRetries("logs", body)
+			l.sendWithRetries("logs", body, nil)
 		}
 		l.mu.Lock()
 		for _, chunk := range body.Chunks {
@@ -267,36 +278,25 @@ func (l *Lease) run(steps []JobStep) {
 	var result Value
 	// This error remains if the handler calls runtime.Goexit.
 	err := errors.New("the handler exited without returning")
-	defer func() {
-		stack := ""
-		if value := recover(); value != nil {
-			err = &jobFailure{error: fmt.Errorf("%v", value)}
-			stack = fmt.Sprintf("panic: %.200v\n\n%s", value, debug.Stack())
-			l.worker.logger.Error("job handler panicked",
-				"job", l.jobID, "error", err, "stack", stack)
-		}
-		l.finish(result, err, stack)
-	}()
+	defer func() { l.finish(result, err) }()
 	l.job.CorrelationID = cmp.Or(l.job.CorrelationID, l.jobID)
-	result, err = l.callHandler(l.job, steps)
+	result, err = l.callHandler(steps)
 }
 
-func (l *Lease) callHandler(job *Job, steps []JobStep) (Value, error) {
-	if cause := context.Cause(l.handlerCtx); cause != nil {
-		return Value{}, cause
-	}
-	handler := l.worker.config.Handlers[job.Handler]
+func (l *Lease) callHandler(steps []JobStep) (_ Value, err error) {
+	defer catchPanic(&err)
+	handler := l.worker.config.Handlers[l.job.Handler]
 	if handler == nil {
-		return Value{}, Release(fmt.Errorf("this worker has no handler '%s'", job.Handler),
+		return Value{}, Release(fmt.Errorf("this worker has no handler '%s'", l.job.Handler),
 			unknownHandlerDelay, ReleaseScopeJob)
 	}
-	if err := l.loadSteps(steps); err != nil {
-		return Value{}, err
+	if l.startErr = context.Cause(l.handlerCtx); l.startErr == nil {
+		l.startErr = l.loadSteps(steps)
 	}
 	// Steps on other goroutines also finish after a panic.
 	defer l.steps.close(l.handlerCtx)
-	result, err := handler(l.handlerCtx, job, l)
-	if err := l.settle(err); err != nil {
+	result, err := handler(l.handlerCtx, l.job, l)
+	if err != nil {
 		l.reopenFailures(err)
 		// Format the error here, where a panic in its Error method is still recovered.
 		return Value{}, fmt.Errorf("%w", err)
@@ -304,41 +304,27 @@ func (l *Lease) callHandler(job *Job, steps []JobStep) (Value, error) {
 	if suspension := l.suspension(); suspension != nil {
 		return Value{}, suspension
 	}
-	value, err := snapshot(result, resultBytesMax)
-	if err != nil {
-		// A retry would redo the work and hit the same error.
-		return Value{}, Permanent(fmt.Errorf("the result cannot be stored: %w", err))
-	}
-	return value, nil
+	return result.(Value), nil
 }
 
 // finish reports the attempt's outcome, and removes the lease from the worker.
-func (l *Lease) finish(result Value, err error, stack string) {
+func (l *Lease) finish(result Value, err error) {
 	close(l.handled)
 	outcome, end := "complete", wireAttemptEnd{Token: l.token, Result: result}
 	if err == errStepPending {
 		outcome, end.Linger = "suspend", l.steps.report()
 	} else if err != nil {
-		outcome = "fail"
-		var failure *jobFailure
-		switch cause := context.Cause(l.handlerCtx); {
-		case errors.As(err, &failure) && failure.release != "":
-			outcome = "release"
-			end.Error = truncate(err.Error(), errorBytesMax)
-			end.Delay = failure.delay
-			end.Scope = failure.release
-		case failure != nil:
-			end.Retryable, end.Delay = Ptr(!failure.permanent), failure.delay
-		case cause == ErrShutdown:
-			outcome = "release"
-		case cause != nil && errors.Is(err, context.Canceled):
-			err = cause
-		case cause == nil:
-			l.warn("job handler failed", "error", truncate(err.Error(), errorBytesMax))
+		err = l.explain(err)
+		end.Error = truncate(err.Error(), errorBytesMax)
+		failure := asFailure(err)
+		end.Delay = failure.delay
+		if failure.release != "" {
+			outcome, end.Scope = "release", failure.release
+		} else {
+			outcome, end.Retryable = "fail", Ptr(!failure.permanent)
 		}
-		if outcome == "fail" {
-			end.Error = truncate(err.Error(), errorBytesMax)
-			end.Stack = truncate(stack, stackBytesMax)
+		if panicked := new(PanicError); errors.As(err, &panicked) {
+			end.Stack = truncate(panicked.Stack, stackBytesMax)
 		}
 	}
 	end.LogTail = l.flush()
@@ -354,8 +340,9 @@ func (l *Lease) finish(result Value, err error, stack string) {
 	l.worker.reports.add(struct{}{}, r)
 	if err := <-r.done; err != nil {
 		// Retry separately, so that one unavailable shard does not delay the other reports.
-		l.sendWithRetries(outcome, body)
+		l.sendWithRetries(outcome, body, &r.ended)
 	}
+	l.logFailures(outcome, &end, r.ended.State)
 	l.close()
 	l.worker.update(func() { delete(l.worker.leases, l) })
 }
@@ -491,9 +478,9 @@ func (l *Lease) stopOnRequest() {
 }
 
 // sendWithRetries retries transient errors until the lease expires.
-func (l *Lease) sendWithRetries(action string, body any) {
+func (l *Lease) sendWithRetries(action string, body, result any) {
 	for failures := 1; ; failures++ {
-		err := l.send(action, body, nil)
+		err := l.send(action, body, result)
 		if err == nil || l.ctx.Err() != nil {
 			return
 		}

@@ -66,6 +66,9 @@ type stepState struct {
 	stored map[stepID]*JobStep
 	// How long a suspension waits for other goroutines at least.
 	linger time.Duration
+	// The job's attempts since its last progress that were retries of a step. It is an estimate,
+	// because several steps can fail in one attempt.
+	retries int
 	// Whether a test node replays the handler after each step.
 	replays bool
 
@@ -79,11 +82,15 @@ type stepState struct {
 	deferredFailures int
 	// When a step last began or ended.
 	activeAt time.Time
+	// A step was stored without an error, which resets the job's attempts.
+	progressed bool
+	// The errors of the steps that have failed for the last time in this attempt.
+	lastErrors []string
 	// The error of the first step that will be retried.
 	stepError error
 	// Why a step could not run or be stored. It ends the attempt, whatever the handler returns.
 	interruption error
-	// errStepPending, or the release of a snooze.
+	// errStepPending, or the error that releases the job.
 	suspension  error
 	suspendedAt time.Time
 	// The linger that a late step needs. Once the attempt is reported, it needs its own request.
@@ -114,6 +121,14 @@ func (l *Lease) loadSteps(steps []JobStep) error {
 	}
 	for i, step := range steps {
 		l.steps.stored[stepID{stepName{step.Kind, step.Name}, step.Occurrence}] = &steps[i]
+		switch {
+		case step.Kind != JobStepKindRun || step.State == JobStepStateSucceeded:
+			l.steps.retries = 0
+		case step.State == JobStepStateFailed:
+			l.steps.retries += step.Failures - 1
+		default:
+			l.steps.retries += step.Failures
+		}
 	}
 	return nil
 }
@@ -229,8 +244,7 @@ func (l *Lease) awaitOthers(steps []*JobStep, open []*openStep, timeout time.Dur
 	}
 	if !isPending {
 		if len(open) > 0 && open[0].err != nil {
-			l.warn("job step failed for the last time",
-				"error", truncate(open[0].err.Error(), errorBytesMax))
+			s.lastErrors = append(s.lastErrors, truncate(open[0].err.Error(), errorBytesMax))
 		}
 		return nil
 	}
@@ -251,7 +265,13 @@ func (l *Lease) runOpen(
 	if err := cmp.Or(context.Cause(l.handlerCtx), ctx.Err()); err != nil {
 		return err
 	}
-	record := func() error { return l.steps.interrupt(l.record(open, steps)) }
+	record := func() error {
+		err := l.steps.interrupt(l.record(open, steps))
+		l.steps.mu.Lock()
+		defer l.steps.mu.Unlock()
+		l.steps.progressed = l.steps.progressed || err == nil && open[0].request.Error == ""
+		return err
+	}
 	// The node needs no arguments for a pending step without an error.
 	unstarted := slices.DeleteFunc(slices.Clone(open), func(step *openStep) bool {
 		return steps[step.index] != nil && steps[step.index].Error == ""
@@ -265,11 +285,7 @@ func (l *Lease) runOpen(
 // fail makes open record the error of its function. It returns an error if the function was
 // interrupted instead.
 func (l *Lease) fail(ctx context.Context, open *openStep, err error, retry *RetryPolicy) error {
-	cause := err
-	failure := &jobFailure{}
-	if errors.As(err, &failure) {
-		cause = failure.error
-	}
+	failure := asFailure(err)
 	open.err = fmt.Errorf("step %q: %w", open.request.Name, err)
 	l.steps.mu.Lock()
 	defer l.steps.mu.Unlock()
@@ -284,7 +300,7 @@ func (l *Lease) fail(ctx context.Context, open *openStep, err error, retry *Retr
 	if failure.permanent {
 		retry = &RetryPolicy{Attempts: 1}
 	}
-	open.request.ErrorType = fmt.Sprintf("%T", cause)
+	open.request.ErrorType = fmt.Sprintf("%T", failure.error)
 	open.request.Error = cmp.Or(truncate(err.Error(), errorBytesMax), open.request.ErrorType)
 	open.request.Retry = retry
 	fmt.Fprintf(l.Stderr(), "step %q failed: %+v\n", open.request.Name, err)
@@ -483,7 +499,7 @@ func (s *stepState) close(ctx context.Context) {
 }
 
 // Suspended reports whether a step or [Snooze] has returned [ErrSuspended] in this attempt, other
-// than to retry a step.
+// than to retry a step. In a [Middleware], it is also true if the job is released.
 func (l *Lease) Suspended() bool {
 	l.steps.mu.Lock()
 	defer l.steps.mu.Unlock()
@@ -501,6 +517,8 @@ func (l *Lease) settle(err error) error {
 	isComplete := err == nil && s.suspension == nil
 	hasPendingStep := s.suspension == errStepPending
 	switch {
+	case errors.As(err, new(*PanicError)):
+		return err
 	case s.interruption != nil:
 		return s.interruption
 	case len(s.inFlight) > 0 && err == nil:

@@ -719,7 +719,7 @@ func (s *scenario) runStep(ctx context.Context, action stepAction) (any, error) 
 		if err := Sleep(ctx, "", -action.OverdueMS*time.Millisecond); err != nil {
 			return nil, err
 		}
-		_, _, err := Wait[any](ctx, "never", -action.OverdueMS*time.Millisecond)
+		_, _, err := Wait(ctx, DefineSignal[any]("never"), -action.OverdueMS*time.Millisecond)
 		return nil, err
 	case action.Steps != nil:
 		names := make([]string, len(action.Steps))
@@ -732,7 +732,7 @@ func (s *scenario) runStep(ctx context.Context, action stepAction) (any, error) 
 	case action.Sleep != "":
 		return nil, Sleep(ctx, "", parseDuration(action.Sleep))
 	case action.Wait != "":
-		payload, ok, err := Wait[any](ctx, action.Wait, parseDuration(action.Timeout))
+		payload, ok, err := Wait(ctx, DefineSignal[any](action.Wait), parseDuration(action.Timeout))
 		if !ok {
 			return nil, err
 		}

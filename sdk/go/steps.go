@@ -7,7 +7,6 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
-	"slices"
 	"time"
 )
 
@@ -34,7 +33,8 @@ func (e *StepError) Error() string { return fmt.Sprintf("step %q: %s", e.Step, e
 // [Permanent] or the job's retry policy has no attempts left, it returns a [*StepError].
 //
 // The result is always decoded from the stored JSON. If that does not fit T, for example because a
-// field was removed, or added without the tag omitzero, the error is permanent.
+// field was removed, or added without the tag omitzero, the error is permanent. So is a result that
+// JSON would change. If T alone shows that, fn does not run.
 //
 // A repeated name is numbered in the order of the calls, so steps on different goroutines need
 // different names. fn cannot contain other steps.
@@ -49,29 +49,48 @@ func StepWithRetry[T any](
 	retry *RetryPolicy,
 	fn func(context.Context) (T, error),
 ) (result T, err error) {
+	l := LeaseFromContext(ctx)
+	unstorable := func(err error) error {
+		return l.steps.interrupt(
+			fmt.Errorf("the result of step %q cannot be stored: %w", name, err),
+		)
+	}
+	var fresh encodedResult
 	step, err := resolveOne(ctx, JobStepKindRun, name, func(open *openStep) error {
-		step := &open.request
+		if err := checkType[T](); err != nil {
+			return unstorable(Permanent(err))
+		}
 		started := time.Now()
 		value, err := fn(context.WithValue(ctx, insideStepKey{}, true))
-		step.Elapsed = time.Since(started)
+		open.request.Elapsed = time.Since(started)
 		if err != nil {
-			return LeaseFromContext(ctx).fail(ctx, open, err, retry)
+			return l.fail(ctx, open, err, retry)
 		}
-		data, err := marshal(value)
-		if err == nil && len(data) > resultBytesMax {
-			err = fmt.Errorf("it has %d bytes; the limit is %d", len(data), resultBytesMax)
-		}
+		plain, err := encode(value)
 		if err != nil {
-			err = fmt.Errorf("the result of step %q cannot be stored: %w", name, err)
-			return LeaseFromContext(ctx).steps.interrupt(Permanent(err))
+			return unstorable(Permanent(err))
 		}
-		step.Result = Value{json: data}
-		return nil
+		for failures := 1; ; failures++ {
+			fresh, err = l.encodeResult(ctx, l.worker.codec, plain)
+			if err == nil {
+				open.request.Result = fresh.stored
+				return nil
+			}
+			if isPermanent(err) || l.handlerCtx.Err() != nil {
+				return unstorable(err)
+			}
+			// Failing the attempt would repeat the function's effect.
+			l.warn("job step cannot be encoded, retrying", "step", name, "error", err)
+			l.backOff(failures)
+		}
 	})
 	if err != nil {
 		return result, err
 	}
-	return stepResult[T](step)
+	if !fresh.stored.IsZero() && step.Result.equal(fresh.stored) {
+		return decodeStep[T](step, fresh.plain)
+	}
+	return stepResult[T](ctx, l.worker.codec, step)
 }
 
 // Sleep suspends the job for a duration, which frees the worker and uses no attempt. It returns
@@ -93,15 +112,47 @@ func SleepUntil(ctx context.Context, name string, due time.Time) error {
 	return err
 }
 
-// Wait returns the payload of the next signal with this name, which may have arrived earlier. Until
-// there is one, it returns [ErrSuspended]. After the timeout, ok is false. A timeout of 0 means
-// none. To ignore the payload, use the type any.
+// Signal is a message to a job, with the payload type T.
+type Signal[T any] struct{ name string }
+
+// DefineSignal declares a signal, for both [Signal.Send] and [Wait]. For a signal without a
+// payload, use the type struct{}. It panics if JSON cannot store a T.
+func DefineSignal[T any](name string) Signal[T] {
+	if err := checkType[T](); err != nil {
+		panic(fmt.Sprintf("boomerang: invalid payload type for signal %q: %v", name, err))
+	}
+	return Signal[T]{name}
+}
+
+// AnyHandle is a [*Handle] with any result type.
+type AnyHandle interface{ target() (app *App, id string) }
+
+// Send sends the signal to the job's next [Wait] for it. It fails with [ErrTooLate] if the job has
+// finished.
+func (s Signal[T]) Send(ctx context.Context, job AnyHandle, payload T) error {
+	app, id := job.target()
+	client, err := app.client()
+	if err != nil {
+		return err
+	}
+	value, err := encode(payload)
+	if err != nil {
+		return fmt.Errorf("boomerang: invalid payload for signal %q: %w", s.name, err)
+	}
+	if value, err = applyCodec(ctx, app.Codec, Codec.Encode, value); err != nil {
+		return fmt.Errorf("boomerang: signal %q: %w", s.name, err)
+	}
+	return client.SignalJob(ctx, id, s.name, JobSignal{Payload: value})
+}
+
+// Wait returns the payload of the next such signal, which may have arrived earlier. Until there is
+// one, it returns [ErrSuspended]. After the timeout, ok is false. A timeout of 0 means none.
 func Wait[T any](
 	ctx context.Context,
-	signal string,
+	signal Signal[T],
 	timeout time.Duration,
 ) (payload T, ok bool, err error) {
-	step, err := resolveOne(ctx, JobStepKindWait, signal, func(open *openStep) error {
+	step, err := resolveOne(ctx, JobStepKindWait, signal.name, func(open *openStep) error {
 		if timeout != 0 {
 			open.request.Delay = Ptr(max(timeout, 0))
 		}
@@ -110,7 +161,7 @@ func Wait[T any](
 	if err != nil || step.State == JobStepStateTimedOut {
 		return payload, false, err
 	}
-	payload, err = stepResult[T](step)
+	payload, err = stepResult[T](ctx, LeaseFromContext(ctx).worker.codec, step)
 	return payload, err == nil, err
 }
 
@@ -147,6 +198,7 @@ func CallAll[In, Out any](
 	opts = cmp.Or(opts, &CallOptions{})
 	results := make([]Out, len(payloads))
 	name := cmp.Or(opts.Step, child.name)
+	l := LeaseFromContext(ctx)
 	steps, err := resolve(
 		ctx,
 		JobStepKindCall,
@@ -164,9 +216,19 @@ func CallAll[In, Out any](
 				job.OnConflict = ""
 				job.DeadLetters = nil
 				opts.Job.applyTo(job)
-				open[i].request.Job = job
 			}
-			return child.app.submit(ctx, jobs, func(context.Context) error { return record() })
+			return child.app.submit(ctx, jobs, func(ctx context.Context) error {
+				encoded, err := encodePayloads(jobs, func(payload Value) (Value, error) {
+					return l.applyCodec(ctx, child.app.Codec, Codec.Encode, payload)
+				})
+				if err != nil {
+					return l.steps.interrupt(err)
+				}
+				for i := range open {
+					open[i].request.Job = &encoded[i]
+				}
+				return record()
+			})
 		},
 	)
 	if err != nil {
@@ -174,7 +236,11 @@ func CallAll[In, Out any](
 	}
 	errs := make([]error, len(steps))
 	for i, step := range steps {
-		results[i], errs[i] = stepResult[Out](step)
+		results[i], errs[i] = stepResult[Out](ctx, child.app.Codec, step)
+		if errs[i] != nil && !isPermanent(errs[i]) {
+			// The codec has failed, which ends the attempt.
+			return results, errs[i]
+		}
 	}
 	return results, errors.Join(errs...)
 }
@@ -193,7 +259,7 @@ func Snooze(ctx context.Context, delay time.Duration, scope ReleaseScope) error 
 	return ErrSuspended
 }
 
-func stepResult[T any](step *JobStep) (result T, err error) {
+func stepResult[T any](ctx context.Context, codec Codec, step *JobStep) (result T, err error) {
 	if step.State == JobStepStateFailed && step.Kind == JobStepKindRun {
 		return result, Permanent(
 			storedFailure{&StepError{step.Name, step.ErrorType, step.Error}, step},
@@ -207,20 +273,20 @@ func stepResult[T any](step *JobStep) (result T, err error) {
 			},
 		)
 	}
-	mayHaveFields := bytes.ContainsRune(step.Result.json, '{')
-	if step.Kind == JobStepKindRun && mayHaveFields {
-		// The same code wrote this result, so an unknown field has been renamed or removed since.
-		decoder := json.NewDecoder(bytes.NewReader(step.Result.json))
-		decoder.DisallowUnknownFields()
-		err = decoder.Decode(&result)
-		// If the result has more keys when it is encoded again, a field has been added.
-		keyEnd := []byte(`":`)
-		reencoded, _ := marshal(result)
-		if err == nil && bytes.Count(reencoded, keyEnd) > bytes.Count(step.Result.json, keyEnd) {
-			err = fmt.Errorf("%T has a new field without the JSON tag omitzero", result)
-		}
-	} else {
-		result, err = decode[T](step.Result)
+	l := LeaseFromContext(ctx)
+	plain, err := l.applyCodec(ctx, codec, Codec.Decode, step.Result)
+	if err != nil {
+		// The handler must not react to this, because the next attempt gets the result.
+		return result, l.steps.interrupt(fmt.Errorf("step %q: %w", step.Name, err))
+	}
+	return decodeStep[T](step, plain)
+}
+
+// decodeStep decodes a step's result, after the codec.
+func decodeStep[T any](step *JobStep, plain Value) (T, error) {
+	result, err := decode[T](plain)
+	if err == nil && step.Kind == JobStepKindRun && bytes.ContainsRune(plain.json, '{') {
+		err = checkSameFields(&result, plain.json)
 	}
 	if err != nil {
 		const format = "the stored result of step %q does not fit its type: %w; " +
@@ -230,13 +296,18 @@ func stepResult[T any](step *JobStep) (result T, err error) {
 	return result, nil
 }
 
-// decode rejects null, which encoding/json would turn into a zero value, unless T can represent it.
-func decode[T any](value Value) (result T, err error) {
-	if value.IsZero() || string(value.json) == "null" {
-		if zero, _ := marshal(result); !slices.Contains([]string{"null", "{}"}, string(zero)) {
-			return result, fmt.Errorf("expected %T, but the value is null", result)
-		}
+// checkSameFields fails if T has gained or lost a field since a T was encoded as data.
+func checkSameFields[T any](decoded *T, data []byte) error {
+	reencoded, _ := marshal(decoded)
+	if bytes.Equal(reencoded, data) {
+		return nil
 	}
-	err = value.Decode(&result)
-	return result, err
+	decoder := json.NewDecoder(bytes.NewReader(data))
+	decoder.DisallowUnknownFields()
+	err := decoder.Decode(new(T))
+	if keyEnd := []byte(`":`); err == nil &&
+		bytes.Count(reencoded, keyEnd) > bytes.Count(data, keyEnd) {
+		return fmt.Errorf("%T has a new field without the JSON tag omitzero", *decoded)
+	}
+	return err
 }

@@ -21,6 +21,11 @@ type Value struct {
 // IsZero reports whether the value is absent.
 func (v Value) IsZero() bool { return v.json == nil && v.binary == nil }
 
+func (v Value) equal(other Value) bool {
+	return bytes.Equal(v.json, other.json) && bytes.Equal(v.binary, other.binary) &&
+		v.IsZero() == other.IsZero()
+}
+
 // Decode stores the value in target, like [json.Unmarshal]. Text decodes into a string. An absent
 // value leaves target unchanged.
 func (v Value) Decode(target any) error {
@@ -79,14 +84,18 @@ func joinValue(value Value, binary []byte) Value {
 	return Value{json: value.json, binary: binary}
 }
 
-// snapshot copies a value, so that the caller may change it afterwards. It rejects a value that is
-// too large, because sending it would fail the whole request.
-func snapshot(value any, bytesMax int) (Value, error) {
+// snapshot copies a value, so that the caller may change it afterwards.
+func snapshot(value any) (Value, error) {
 	encoded, binary, err := splitValue(value)
-	if size := len(encoded.json) + len(binary); size > bytesMax {
-		return Value{}, fmt.Errorf("it has %d bytes; the limit is %d", size, bytesMax)
-	}
 	return joinValue(encoded, bytes.Clone(binary)), err
+}
+
+// checkSize rejects a value that is too large, because sending it would fail the whole request.
+func (v Value) checkSize(bytesMax int) error {
+	if size := len(v.json) + len(v.binary); size > bytesMax {
+		return fmt.Errorf("it has %d bytes; the limit is %d", size, bytesMax)
+	}
+	return nil
 }
 
 // marshal is json.Marshal without HTML escapes, which would change the bytes of a payload.

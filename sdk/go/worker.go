@@ -15,6 +15,7 @@ import (
 	"maps"
 	"net/http"
 	"os"
+	"regexp"
 	"slices"
 	"strings"
 	"sync"
@@ -27,6 +28,7 @@ const (
 	slotsMax = 256
 	// The node's limit on the names of a worker's handlers, each with 8 bytes of overhead.
 	handlersBytesMax = 16 << 10
+	workerIDBytesMax = 128
 	// How long to wait, after the grace period, for handlers to stop and be reported.
 	releaseTimeout = 10 * time.Second
 	// A job that ends sooner than this needs no heartbeat goroutine and no timers.
@@ -57,7 +59,7 @@ type WorkerConfig struct {
 	Queues []string
 	// Maximum number of handlers that run at once. Default: 1.
 	Concurrency int
-	// A unique worker ID. Default: a random one.
+	// A unique worker ID. Default: HOST-PID-RANDOM.
 	ID string
 	// The total resources available to jobs, and the worker's labels.
 	Capacity Resources
@@ -82,6 +84,7 @@ type Worker struct {
 	client  *Client
 	config  WorkerConfig
 	logger  *slog.Logger
+	codec   Codec // For steps and signals. May be nil.
 	reports coalescer[struct{}, *report]
 	steps   coalescer[struct{}, *stepRequest]
 	stuck   atomic.Int32 // Handlers that have ignored a request to stop.
@@ -104,6 +107,7 @@ type Worker struct {
 
 	started, registered, stopping bool
 	graceDeadline                 time.Time // Zero means no limit.
+	stopReason                    string
 	err                           error
 }
 
@@ -130,7 +134,12 @@ func (s signal) notify() {
 
 // NewWorker validates config and returns a worker. [Worker.Run] starts it.
 func NewWorker(client *Client, config WorkerConfig) (*Worker, error) {
-	if len(config.Handlers) == 0 {
+	return newWorker(client, config, wrapHandlers(config.Handlers, nil, nil))
+}
+
+// newWorker takes the result of wrapHandlers, in place of config.Handlers.
+func newWorker(client *Client, config WorkerConfig, handlers map[string]Handler) (*Worker, error) {
+	if len(handlers) == 0 {
 		return nil, errors.New("boomerang: Handlers is empty: add at least one handler")
 	}
 	if config.Concurrency < 0 ||
@@ -143,12 +152,14 @@ func NewWorker(client *Client, config WorkerConfig) (*Worker, error) {
 	if config.LoadMax < 0 || config.LoadMax > 100 {
 		return nil, errors.New("boomerang: LoadMax must be a percentage from 1 to 100")
 	}
-	config.Handlers, config.Queues = maps.Clone(config.Handlers), slices.Clone(config.Queues)
+	config.Handlers = handlers
+	config.Queues = slices.Clone(config.Queues)
 	if len(config.Queues) == 0 {
 		config.Queues = []string{"default"}
 	}
 	config.Concurrency = cmp.Or(config.Concurrency, 1)
-	config.ID = cmp.Or(config.ID, "go-"+strings.ToLower(rand.Text()[:12]))
+	host, _ := os.Hostname()
+	config.ID = cmp.Or(config.ID, workerID(host))
 	config.HeartbeatInterval = cmp.Or(config.HeartbeatInterval, 10*time.Second)
 	config.PollWait = cmp.Or(config.PollWait, time.Second)
 	config.ShutdownGrace = cmp.Or(config.ShutdownGrace, 20*time.Second)
@@ -180,6 +191,17 @@ func NewWorker(client *Client, config WorkerConfig) (*Worker, error) {
 	return w, nil
 }
 
+var notInWorkerID = regexp.MustCompile(`^[^\w]+|[^\w.:@-]`)
+
+// workerID returns HOST-PID-RANDOM, without what the node would reject in the host name.
+func workerID(host string) string {
+	var random [3]byte
+	rand.Read(random[:])
+	suffix := fmt.Sprintf("-%d-%x", os.Getpid(), random)
+	host = cmp.Or(notInWorkerID.ReplaceAllString(host, ""), "worker")
+	return truncate(host, workerIDBytesMax-len(suffix)) + suffix
+}
+
 // ID returns the worker's ID, for [Client.DrainWorker].
 func (w *Worker) ID() string { return w.config.ID }
 
@@ -203,7 +225,9 @@ func (w *Worker) Run(ctx context.Context) error {
 	}
 	var end context.CancelFunc
 	w.ctx, end = context.WithCancel(context.WithoutCancel(ctx))
-	defer context.AfterFunc(ctx, func() { w.Stop(w.config.ShutdownGrace) })()
+	defer context.AfterFunc(ctx, func() {
+		w.stop(w.config.ShutdownGrace, context.Cause(ctx).Error())
+	})()
 	heartbeatsEnded := make(chan struct{})
 	go func() {
 		defer close(heartbeatsEnded)
@@ -215,7 +239,9 @@ func (w *Worker) Run(ctx context.Context) error {
 	end()
 	<-heartbeatsEnded
 	w.mu.Lock()
-	registered, err := w.registered, w.err
+	registered := w.registered
+	reason := w.stopReason
+	err := w.err
 	w.mu.Unlock()
 	if registered {
 		r := w.request("/leave", nil)
@@ -224,16 +250,20 @@ func (w *Worker) Run(ctx context.Context) error {
 			w.logger.Warn("worker failed to deregister", "error", err)
 		}
 	}
+	w.client.config.Logger.Info("worker stopped", "id", w.config.ID, "reason", reason)
 	return err
 }
 
 // Stop makes the worker stop claiming jobs, and returns at once. Jobs that are still running after
 // grace are stopped and released, which does not use up an attempt. A later call can shorten the
 // grace period.
-func (w *Worker) Stop(grace time.Duration) {
+func (w *Worker) Stop(grace time.Duration) { w.stop(grace, "Stop was called") }
+
+func (w *Worker) stop(grace time.Duration, reason string) {
 	deadline := time.Now().Add(grace)
 	w.update(func() {
 		w.stopping = true
+		w.stopReason = cmp.Or(w.stopReason, reason)
 		if w.graceDeadline.IsZero() || deadline.Before(w.graceDeadline) {
 			w.graceDeadline = deadline
 		}
@@ -302,7 +332,7 @@ func (w *Worker) repeat(step func() error) {
 		if isAny(err, ErrUnauthorized, ErrInvalidRequest, ErrConflict) &&
 			w.client.nodes.isConfirmed(err, &rejectedBy) {
 			w.update(func() { w.err = cmp.Or(w.err, err) })
-			w.Stop(w.config.ShutdownGrace)
+			w.stop(w.config.ShutdownGrace, err.Error())
 		} else {
 			w.logger.Warn("worker request failed, retrying", "error", err, "delay", delay)
 		}
@@ -368,14 +398,26 @@ func (w *Worker) heartbeat() error {
 	if err != nil {
 		return err
 	}
-	// A drain without Terminate needs no handling: claims return no jobs while it lasts.
-	w.update(func() {
-		w.registered = true
-		w.stopping = w.stopping || instructions.Terminate
-	})
+	isFirst := false
 	select {
 	case <-w.ready:
 	default:
+		isFirst = true
+		w.client.config.Logger.Info("worker started",
+			"id", w.config.ID,
+			"queues", w.config.Queues,
+			"handlers", slices.Sorted(maps.Keys(w.config.Handlers)),
+			"concurrency", w.config.Concurrency)
+	}
+	// A drain without Terminate needs no handling: claims return no jobs while it lasts.
+	w.update(func() {
+		w.registered = true
+		if instructions.Terminate {
+			w.stopping = true
+			w.stopReason = cmp.Or(w.stopReason, "drained")
+		}
+	})
+	if isFirst {
 		close(w.ready)
 	}
 	sleep(w.ctx, w.config.HeartbeatInterval-time.Since(sent))
@@ -516,6 +558,12 @@ type report struct {
 
 	lease *Lease
 	done  chan error
+	ended attemptEnded // Set before done receives nil.
+}
+
+type attemptEnded struct {
+	State   JobState
+	Problem *Problem
 }
 
 func (r *report) size() int { return len(r.Report) + len(r.JobID) + 64 }
@@ -528,7 +576,7 @@ func (w *Worker) sendReports(_ struct{}, reports []*report) {
 		Claim   *wireWorkerPoll `json:"claim,omitzero"`
 	}{reports, claim})
 	var response struct {
-		Results []struct{ Problem *Problem }
+		Results []attemptEnded
 		Leases  []wireLease
 	}
 	var err error
@@ -548,8 +596,11 @@ func (w *Worker) sendReports(_ struct{}, reports []*report) {
 			len(response.Results), len(reports))
 	}
 	for i, report := range reports {
-		if err == nil && response.Results[i].Problem != nil {
-			report.done <- &Error{Problem: *response.Results[i].Problem}
+		if err == nil {
+			report.ended = response.Results[i]
+		}
+		if problem := report.ended.Problem; problem != nil {
+			report.done <- &Error{Problem: *problem}
 		} else {
 			report.done <- err
 		}

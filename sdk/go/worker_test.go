@@ -168,7 +168,9 @@ func TestLongLogIsStoredInOrder(t *testing.T) {
 
 func TestOverloadedWorkerOffersNoResourcesUntilItRecovers(t *testing.T) {
 	config := WorkerConfig{
-		Handlers: map[string]Handler{"": nil},
+		Handlers: map[string]Handler{
+			"": func(context.Context, *Job, *Lease) (any, error) { return nil, nil },
+		},
 		Capacity: Resources{CPUMillis: 1000},
 	}
 	worker := must(NewWorker(newClient(t, Config{}), config))

@@ -114,7 +114,7 @@ func (a *attempt) perform(ctx context.Context, action action) (any, error) {
 	case action.Sleep != "":
 		return nil, boomerang.Sleep(ctx, action.Sleep, duration)
 	case action.Wait != "":
-		value, _, err := boomerang.Wait[any](ctx, action.Wait, duration)
+		value, _, err := boomerang.Wait(ctx, boomerang.DefineSignal[any](action.Wait), duration)
 		return value, err
 	case action.Call != "":
 		var payloads []payload
