@@ -295,6 +295,7 @@ def job_options() -> str:
     """Declares a typed job's options, and returns the conversions that must cover every field."""
     set_by_definition = [
         "handler",
+        "failure_handler",
         "payload",
         "content_type",
         "command",

@@ -140,6 +140,7 @@ type Definition[In, Out any] struct {
 	defaults       JobOptions
 	key            func(In) string
 	concurrencyKey func(In) string
+	failureHandler string
 }
 
 // Define declares a job, for both producers and workers. name is the job's handler name, and must
@@ -238,6 +239,30 @@ func (d *Definition[In, Out]) WithConcurrencyKey(key func(In) string) *Definitio
 	return d
 }
 
+// DefinitionOf is a [*Definition] with the payload type In, and any result type.
+type DefinitionOf[In any] interface {
+	// The unused parameter makes another payload type a compile error.
+	handlerAndQueue(*In) (handler, queue string)
+}
+
+func (d *Definition[In, Out]) handlerAndQueue(*In) (handler, queue string) {
+	return d.name, d.defaults.Queue
+}
+
+// OnFailure makes the cluster create a job of handler, with the same payload, when a job of d
+// finally fails or is cancelled. [Job.FailureOf] gives it the reason. The options of handler do not
+// apply to that job. OnFailure returns d, and panics unless both have the same queue.
+func (d *Definition[In, Out]) OnFailure(handler DefinitionOf[In]) *Definition[In, Out] {
+	name, queue := handler.handlerAndQueue(nil)
+	if queue != d.defaults.Queue {
+		const format = "boomerang: job %q is in queue %q, but its failure handler %q is in %q: " +
+			"use the same queue"
+		panic(fmt.Sprintf(format, d.name, d.defaults.Queue, name, queue))
+	}
+	d.failureHandler = name
+	return d
+}
+
 // newJob returns a job with the definition's defaults.
 func (d *Definition[In, Out]) newJob(payload In) (NewJob, error) {
 	value, err := encode(payload)
@@ -245,6 +270,7 @@ func (d *Definition[In, Out]) newJob(payload In) (NewJob, error) {
 		return NewJob{}, fmt.Errorf("boomerang: invalid payload for job %q: %w", d.name, err)
 	}
 	job := NewJob{Handler: d.name, Payload: value, Labels: map[string]string{}}
+	job.FailureHandler = d.failureHandler
 	d.defaults.applyTo(&job)
 	if d.key != nil {
 		job.Key = d.key(payload)

@@ -245,8 +245,53 @@ func TestFanOutOverLimitSaysWhatToDo(t *testing.T) {
 	startApp(t, app, WorkerConfig{Concurrency: 8})
 	handle := must(document.Enqueue(t.Context(), 8<<20/pageBytes+1, nil))
 	err := errorOf(handle.Result(t.Context()))
-	contains(t, err, "return less")
+	contains(t, err, "return less from each child")
 	for step, listErr := range app.Client.ListJobSteps(t.Context(), handle.ID, nil) {
 		contains(t, err, must(step, listErr).Error)
 	}
+}
+
+func TestOnFailureRunsAfterFinalFailureAndCancellation(t *testing.T) {
+	app, opts := newApp(t, Config{})
+	app.Codec = &storeCodec{}
+	opts.Retry = quickRetry(2)
+	type notice struct {
+		payload string
+		FailedJob
+	}
+	notices := make(chan notice, 10)
+	cleanUp := Define(app, "clean-up", func(ctx context.Context, payload string) (any, error) {
+		return Step(ctx, "notify", func(ctx context.Context) (any, error) {
+			notices <- notice{payload, *LeaseFromContext(ctx).Job().FailureOf}
+			return nil, nil
+		})
+	}, opts)
+	job := Define(app, "job", func(ctx context.Context, payload string) (int, error) {
+		if payload == "sleeps" {
+			return 0, sleepLong(ctx)
+		}
+		return 0, errors.New("declined")
+	}, opts).OnFailure(cleanUp)
+	job.Schedule(opts.Queue, "scheduled", NewSchedule{Every: day, Start: time.Now().Add(day)})
+	parent := Define(app, "parent", func(ctx context.Context, payload string) (int, error) {
+		return Call(ctx, job, payload, nil)
+	}, opts)
+	startApp(t, app, WorkerConfig{})
+
+	failing := must(job.Enqueue(t.Context(), "fails", nil))
+	equal(t, <-notices, notice{"fails", FailedJob{failing.ID, JobStateFailed, "declined"}})
+
+	sleeping := must(job.Enqueue(t.Context(), "sleeps", nil))
+	for must(sleeping.Get(t.Context())).State != JobStateWaiting {
+	}
+	must(sleeping.Cancel(t.Context()))
+	got := <-notices
+	equal(t, got, notice{"sleeps", FailedJob{sleeping.ID, JobStateCancelled, got.Error}})
+
+	must(parent.Enqueue(t.Context(), "child", nil))
+	equal(t, (<-notices).payload, "child")
+	equal(t, must(app.Client.GetSchedule(t.Context(), opts.Queue)).Job.FailureHandler, "clean-up")
+
+	elsewhere := Define[string, any](app, "elsewhere", nil, nil)
+	contains(t, panicOf(func() { job.OnFailure(elsewhere) }), "use the same queue")
 }

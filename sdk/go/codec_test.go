@@ -106,6 +106,16 @@ func TestGeneratedValuesPassThroughEveryPlace(t *testing.T) {
 	}
 }
 
+func TestRandomCodecKeepsDeduplication(t *testing.T) {
+	app, opts := newApp(t, Config{})
+	app.Codec = &storeCodec{}
+	job := Define[int, int](app, "job", nil, opts)
+	for _, opts := range []*JobOptions{{IdempotencyKey: "i"}, {Key: "k"}} {
+		must(job.Enqueue(t.Context(), 1, opts))
+		equal(t, must(job.Enqueue(t.Context(), 1, opts)).Duplicate, true)
+	}
+}
+
 func TestCodecEncodesSchedules(t *testing.T) {
 	app, opts := newApp(t, Config{})
 	app.Codec = &storeCodec{}

@@ -57,16 +57,24 @@ func TestGuide(t *testing.T) {
 			if result, _ := boomerangtest.Result(node, job); result != "paid" {
 				t.Fatal(result, err)
 			}
+		}
+		func TestCancelled(t *testing.T) {
+			node := boomerangtest.Start(t)
+			node.StartApp(app, boomerang.WorkerConfig{})
+			job, _ := collect.Enqueue(t.Context(), Invoice{"18", "ada"}, nil)
+			job.Cancel(t.Context())
+			node.Advance(0)
 		}`
 	guide := codeBlocks("../../docs/guides/go.md", "go")
 	// The module in internal/thirdparty tests this function.
 	guide = regexp.MustCompile(`(?s)func reportToSentry.*?\n}\n`).ReplaceAllString(guide, "")
 	code := strings.Replace(guide, "package billing", imports, 1) + tests
 	output, err := runInModule(t, "billing_test.go", code, "go test -v -vet=off .")
-	if err != nil || strings.Count(output, "--- PASS") != 2 ||
+	if err != nil || strings.Count(output, "--- PASS") != 3 ||
 		strings.Contains(output, "attempt failed") {
 		t.Fatalf("%v: %s", err, output)
 	}
+	contains(t, output, `"msg":"not collected","invoice":"18","state":"cancelled"`)
 }
 
 func TestCompilerRejectsWrongTypes(t *testing.T) {
@@ -78,12 +86,13 @@ func TestCompilerRejectsWrongTypes(t *testing.T) {
 			boomerang.Call(ctx, send, "ada", nil)
 			paid := boomerang.DefineSignal[float64]("paid")
 			paid.Send(ctx, send.Handle("id"), true)
+			send.OnFailure(boomerang.Define[int, string](app, "other", nil, nil))
 			return send.Handle("id").Result(ctx)
 		}`
 	output, _ := runInModule(t, "main.go", code, "go build .")
 	for _, want := range []string{
 		"unknown field Recipient", "cannot use 17", `cannot use "ada"`, "as int value in return",
-		"cannot use true",
+		"cannot use true", "does not implement boomerang.DefinitionOf[Email]",
 	} {
 		contains(t, output, want)
 	}

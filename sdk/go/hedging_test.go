@@ -238,7 +238,7 @@ func TestClaimIsRepeatedFromFirstUnknownOutcome(t *testing.T) {
 	node, sent := scriptedNode(t, "not_leader", "maybe_done", "overloaded", "unauthorized")
 	worker := must(
 		NewWorker(newClient(t, Config{URLs: []string{node}}),
-			WorkerConfig{Handlers: map[string]Handler{"": nil}}),
+			WorkerConfig{Handlers: map[string]Handler{"": doNothing}}),
 	)
 	worker.ctx = t.Context()
 	must(worker.sendClaim(worker.request("/poll", nil), nil))
@@ -264,7 +264,9 @@ func TestOnlyConfirmedRejectionEndsWorker(t *testing.T) {
 				}
 			})
 			client := newClient(t, Config{URLs: []string{node, node + "/b"}[:want.addresses]})
-			worker := must(NewWorker(client, WorkerConfig{Handlers: map[string]Handler{"": nil}}))
+			worker := must(
+				NewWorker(client, WorkerConfig{Handlers: map[string]Handler{"": doNothing}}),
+			)
 			is(t, worker.Run(t.Context()), ErrUnauthorized)
 			equal(t, worker.registered, true)
 		})

@@ -971,7 +971,6 @@ func (o *JobOptions) applyTo(job *NewJob) {
 	job.OnConflict = cmp.Or(o.OnConflict, job.OnConflict)
 	job.ExpiresAfter = cmp.Or(o.ExpiresAfter, job.ExpiresAfter)
 	job.DeadLetters = cmp.Or(o.DeadLetters, job.DeadLetters)
-	job.FailureHandler = cmp.Or(o.FailureHandler, job.FailureHandler)
 }
 
 // template returns the fields that the job of a schedule can have.

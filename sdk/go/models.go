@@ -1170,9 +1170,6 @@ type JobOptions struct {
 	// Where to send a copy of the job's dead letter. Empty sends none. Default: the queue's
 	// setting.
 	DeadLetters *string `json:"dead_letters,omitzero"`
-	// If the job finally fails or is cancelled, a job with this handler and the same payload is
-	// created in its queue. At most 512 bytes.
-	FailureHandler string `json:"failure_handler,omitzero"`
 }
 
 func (v JobOptions) MarshalJSON() (data []byte, err error) {

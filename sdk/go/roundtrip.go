@@ -258,6 +258,9 @@ func checkUntyped(sent reflect.Value, got any) error {
 		return errInvalidUTF8
 	case kind == reflect.String || kind == reflect.Bool:
 		isSame = kind == copied.Kind() && copied.Convert(sent.Type()).Equal(sent)
+	case kind == reflect.Struct:
+		// A struct without data has nothing to lose.
+		isSame = sent.NumField() == 0
 	case got == nil:
 		isSame = (kind == reflect.Slice || kind == reflect.Map) && sent.IsNil()
 	case (kind == reflect.Slice || kind == reflect.Array) && isList,

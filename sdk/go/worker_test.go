@@ -15,6 +15,8 @@ import (
 	"time"
 )
 
+func doNothing(context.Context, *Job, *Lease) (any, error) { return nil, nil }
+
 // startWorker runs a worker on a new queue. stop cancels it and waits for Run's result.
 func startWorker(
 	t *testing.T,
@@ -168,9 +170,7 @@ func TestLongLogIsStoredInOrder(t *testing.T) {
 
 func TestOverloadedWorkerOffersNoResourcesUntilItRecovers(t *testing.T) {
 	config := WorkerConfig{
-		Handlers: map[string]Handler{
-			"": func(context.Context, *Job, *Lease) (any, error) { return nil, nil },
-		},
+		Handlers: map[string]Handler{"": doNothing},
 		Capacity: Resources{CPUMillis: 1000},
 	}
 	worker := must(NewWorker(newClient(t, Config{}), config))
