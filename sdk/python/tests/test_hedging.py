@@ -490,7 +490,9 @@ def test_worker_keeps_its_lease_and_resumes_polling(cluster: Any) -> None:
     running = cluster.create(lease="6s")
     wait_until(lambda: cluster.started)
     cluster.frozen.set()
-    wait_until(lambda: sum(running in request.path for request in cluster.healthy.requests) >= 3)
+    wait_until(
+        lambda: sum(running.encode() in request.body for request in cluster.healthy.requests) >= 3
+    )
     cluster.may_finish.set()
     assert cluster.first_attempt_succeeded(running) and cluster.first_attempt_succeeded(
         cluster.create()

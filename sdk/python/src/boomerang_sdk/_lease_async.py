@@ -1,19 +1,19 @@
 from __future__ import annotations
 
+import json
 import logging
 import math
 from datetime import timedelta
 from time import monotonic
-from typing import TYPE_CHECKING, Any, Callable, Mapping, Optional
+from typing import TYPE_CHECKING, Any, Callable, Hashable, Mapping, Optional, Union
 
 from . import _output, _tracing
-from ._concurrency import AsyncExecutor, AsyncInterruptible, AsyncMonitor
-from ._http_async import Traffic
-from ._output import JobFailure, JobRelease, Reported, Stopped, StopReason
+from ._concurrency import AsyncInterruptible, AsyncMonitor
+from ._output import JobRelease, Reported, Stopped, StopReason
 from ._requests import resource_path
 from ._retries import RETRYABLE, backoff, log
 from ._times import Duration, to_seconds
-from .errors import BoomerangError, StaleLease
+from .errors import StaleLease
 from .models import Job
 
 if TYPE_CHECKING:
@@ -22,17 +22,12 @@ if TYPE_CHECKING:
 
 # Maximum seconds to wait for pending log lines and progress before reporting the outcome.
 _FLUSH_TIMEOUT = 5.0
-# Minimum seconds between heartbeats that are sent early to report progress.
-_PROGRESS_INTERVAL = 0.5
 # Without a delay, this worker would claim the job again immediately.
 _UNKNOWN_HANDLER_DELAY = "5s"
 # Seconds after a stop at which a handler that is still running is reported as stuck.
 _STUCK_AFTER = 5.0
 # The expiry time of a lease that the cluster has rejected as stale.
 _STALE = -math.inf
-# Special values of `_upkeep_at`.
-_UPKEEP_REQUESTED = -math.inf
-_UPKEEP_STARTED = math.inf
 
 
 class AsyncLease:
@@ -44,8 +39,10 @@ class AsyncLease:
         claim: _wire.Lease,
         poll_sent_at: float,
         heartbeat_interval: float,
-        wake_worker: Callable[[], None],
+        schedule: Callable[[AsyncLease], None] = lambda _: None,
+        upload_log: Callable[[AsyncLease], None] = lambda _: None,
     ) -> None:
+        # The callbacks take the worker's lock, so they must not be called under the lease's.
         self.job = Job.of(claim["job"])
         self.token = claim["token"]
         """The lease token, `<term>.<index>`. Use it as a fencing token: compared as a pair of
@@ -66,11 +63,14 @@ class AsyncLease:
         self._progress: dict[str, Any] = {}
         self._handler = AsyncInterruptible()
         self._started = self._finished = self._closed = False
-        self._wake_worker = wake_worker
-        self._heartbeat_due = self._next_heartbeat()
-        # When the worker must call `_start_upkeep`. Most jobs finish earlier, and so need no timers
-        # or background loops.
-        self._upkeep_at = min(self._heartbeat_due, self._timeout_at, self._deadline)
+        self._error: Optional[BaseException] = None
+        self._stuck_at = math.inf
+        self._schedule = schedule
+        self._start_log_upload = upload_log
+        # The leases that share heartbeat requests. `None` is the group of all healthy ones.
+        self._heartbeat_group: Hashable = None
+        self._heartbeat_failures = 0
+        self._plan_heartbeat()
 
     @property
     def remaining(self) -> timedelta:
@@ -107,8 +107,11 @@ class AsyncLease:
         When the 4 MiB send buffer is full, lines are dropped and a marker is logged instead.
         """
         with self._state:
+            was_empty = not self._log.pending_bytes
             self._log.write(line, stderr)
-        self._request_upkeep()
+            is_first = was_empty and self._log.pending_bytes
+        if is_first:
+            self._start_log_upload(self)
 
     @property
     def _logger(self) -> logging.LoggerAdapter[logging.Logger]:
@@ -125,10 +128,23 @@ class AsyncLease:
         """When to treat the lease as lost. Leaves the handler time to stop before expiry."""
         return self._expires_at - self._duration / 10
 
+    @property
+    def _stop_at(self) -> float:
+        return min(self._timeout_at, self._deadline)
+
+    @property
+    def _is_held(self) -> bool:
+        return not self._closed and self._expires_at > _STALE
+
+    @property
+    def _request_timeout(self) -> float:
+        """Short enough to try another node before the lease expires, even without a hedge."""
+        return max(self._duration / 4, 0.5)
+
     def _set_progress(self, field: dict[str, Any]) -> None:
         with self._state:
             self._progress = field
-        self._request_upkeep()
+        self._schedule(self)
 
     def _cancel(self) -> None:
         """Obeys `cancel` in a response."""
@@ -142,30 +158,17 @@ class AsyncLease:
         with self._state:
             if self.stopped is None:
                 self.stopped = reason
+                self._stuck_at = monotonic() + _STUCK_AFTER
                 self._handler.interrupt()
 
     def _stop_if_due(self) -> None:
-        if monotonic() >= min(self._timeout_at, self._deadline):
+        if monotonic() >= self._stop_at:
             self._stop("timeout" if self._timeout_at <= self._deadline else "lease_lost")
 
     def _close(self) -> None:
         """Stops all further requests for this lease."""
         with self._state:
             self._closed = True
-
-    def _request_upkeep(self) -> None:
-        with self._state.lock:
-            if self._upkeep_at in (_UPKEEP_REQUESTED, _UPKEEP_STARTED):
-                return
-            self._upkeep_at = _UPKEEP_REQUESTED
-        self._wake_worker()
-
-    def _start_upkeep(self, executor: AsyncExecutor) -> None:
-        """Starts the loops that send heartbeats and logs and enforce the deadlines."""
-        with self._state.lock:
-            self._upkeep_at = _UPKEEP_STARTED
-        for loop in (self._deadline_loop, self._heartbeat_loop, self._upload_log_loop):
-            executor.start(loop)
 
     async def _run_job(self, handlers: Mapping[str, Callable[..., Any]]) -> _output.Report:
         """Runs the handler, flushes its log and progress, and returns the final report.
@@ -176,9 +179,12 @@ class AsyncLease:
         # The lease is counted from when the poll was sent, so after a long poll little of the lease
         # may be left. In that case, extend it before starting the handler.
         if self._seconds_left < self._duration / 2:
-            await self._heartbeat()
+            self._heartbeat_ready = self._heartbeat_due = 0.0
+            self._schedule(self)
+            await self._state.until(lambda: self._heartbeat_due or not self._is_held)
         report = await self._run_handler(handlers)
         if self._log.pending_bytes or self._progress:
+            self._schedule(self)
             await self._state.until(
                 lambda: self._closed
                 or not self._seconds_left
@@ -205,119 +211,139 @@ class AsyncLease:
             with self._handler, _tracing.continue_trace(self.job.traceparent):
                 return _output.completion(await handlers[name](self.job, self))
         except BaseException as error:
-            if not self.stopped and not isinstance(error, (JobFailure, JobRelease, Reported)):
-                self._logger.exception("job %s: handler failed", self.job.id)
+            if not isinstance(error, (JobRelease, Reported)):
+                self._error = error
             return _output.failure(error, self.stopped)
         finally:
             with self._state:
                 self._finished = True
 
-    async def _deadline_loop(self) -> None:
-        await self._state.until(lambda: self._started or self._closed)
-        while not await self._state.until(
-            lambda: self._finished or self._closed or self.stopped,
-            min(self._timeout_at, self._deadline),
-        ):
+    def _log_outcome(self, report: _output.Report, result: Union[str, Exception]) -> None:
+        """Logs the attempt if it has failed.
+
+        result: the job's state in the response to the report, or why there is no response.
+        """
+        action, fields = report
+        error, self._error = self._error, None
+        if isinstance(result, StaleLease):
+            # The lease has expired, which uses up the attempt whatever its outcome was.
+            action = "fail"
+            fields = {"error": result.detail, **fields}
+            result = "failed" if self.job.attempt >= self.job.attempts_max else "retrying"
+            result = "cancelled" if self.stopped == "cancelled" else result
+        if isinstance(result, Exception):
+            level = logging.WARNING
+            message = "attempt failed" if action == "fail" else "attempt ended"
+            message += f", and its report was not confirmed ({result})"
+        elif result == "failed":
+            level, message = logging.ERROR, "final attempt failed"
+        elif action != "fail":
+            return
+        elif result != "cancelled":
+            level, message = logging.WARNING, "attempt failed, will be retried"
+        elif self.stopped == "cancelled":
+            level, message = logging.INFO, "job cancelled"
+        else:
+            level, message = logging.WARNING, "attempt failed, and the job was cancelled"
+        has_trace = action == "fail" and level > logging.INFO
+        self._logger.log(
+            level,
+            "%s job=%s queue=%s handler=%s attempt=%d error=%s%s",
+            message,
+            self.job.id,
+            self.job.queue,
+            self.job.handler or "",
+            self.job.attempt,
+            json.dumps(fields.get("error", ""), ensure_ascii=False),
+            # Only the text of the traceback is left of an error in another process.
+            f"\n{fields.get('stack', '')}".rstrip() if has_trace and not error else "",
+            exc_info=error if has_trace else None,
+        )
+
+    def _enforce_deadlines(self, now: float) -> float:
+        """Stops a handler that is out of time. Returns when to call this again."""
+        if self._started and not (self._finished or self._closed):
             self._stop_if_due()
-        if not await self._state.until(
-            lambda: self._finished or self._closed, monotonic() + _STUCK_AFTER
-        ):
-            self._logger.warning(
-                "job %s: handler %r ignores the request to stop (%s), "
-                "so its slot is stuck until it returns; "
-                "call check() regularly, or run the worker command with --processes",
-                self.job.id,
-                self.job.handler,
-                self.stopped,
-            )
+            if now >= self._stuck_at:
+                self._stuck_at = math.inf
+                self._logger.warning(
+                    "job %s: handler %r ignores the request to stop (%s), "
+                    "so its slot is stuck until it returns; "
+                    "call check() regularly, or run the worker command with --processes",
+                    self.job.id,
+                    self.job.handler,
+                    self.stopped,
+                )
+        return self._stop_at if self._stop_at > now else math.inf
 
-    def _next_heartbeat(self) -> float:
+    def _plan_heartbeat(self) -> None:
         """After a third of the remaining lease, with a minimum so that heartbeats cannot spin."""
-        return monotonic() + min(
-            self._heartbeat_interval, max(self._seconds_left / 3, self._duration / 20)
-        )
+        delay = min(self._heartbeat_interval, max(self._seconds_left / 3, self._duration / 20))
+        if self._heartbeat_failures:
+            delay = self._retry_delay(self._heartbeat_failures)
+        now = monotonic()
+        # From this time, the heartbeat may join the request of another lease.
+        self._heartbeat_ready = now + delay / 2
+        self._heartbeat_due = now + delay
 
-    async def _heartbeat_loop(self) -> None:
-        due = self._heartbeat_due
-        while not self._closed and self._expires_at > _STALE:
-            now = monotonic()
-            await self._state.until(lambda: self._closed or self._progress, due)
-            # New progress is sent early, at a limited rate until the handler has finished.
-            await self._state.until(
-                lambda: self._closed or self._finished, min(due, now + _PROGRESS_INTERVAL)
-            )
-            failures = 0
-            while not self._closed and not await self._heartbeat():
-                failures += 1
-                await self._back_off(failures)
-            due = self._next_heartbeat()
-
-    async def _heartbeat(self) -> bool:
-        """Sends one heartbeat. Returns true if the cluster extended the lease or found it stale."""
-        progress = self._progress
-        sent_at = monotonic()
-        try:
-            response: _wire.LeaseExtended = await self._send("heartbeat", progress, "heartbeats")
-        except StaleLease:
-            return True
-        except BoomerangError as error:
-            self._logger.warning("job %s: heartbeat failed: %s", self.job.id, error.detail)
-            return False
+    def _end_heartbeat(
+        self,
+        result: Union[_wire.LeaseExtended, Exception],
+        progress: dict[str, Any],
+        sent_at: float,
+        is_slow: bool,
+    ) -> None:
         with self._state:
-            if self._expires_at > _STALE:
-                self._expires_at = max(self._expires_at, sent_at + response["valid_for_ms"] / 1_000)
-            if self._progress is progress:
-                self._progress = {}
-        if response["cancel"]:
-            self._cancel()
-        return True
+            self._heartbeat_failures += 1
+            if isinstance(result, StaleLease):
+                self._lose()
+            elif not isinstance(result, Exception) and self._is_held:
+                self._heartbeat_failures = 0
+                self._expires_at = max(self._expires_at, sent_at + result["valid_for_ms"] / 1_000)
+                if self._progress is progress:
+                    self._progress = {}
+                if result["cancel"]:
+                    self._cancel()
+            # The duration is part of the group, because it sets the request's timeout.
+            partition = self.job.queue, self.job.partition, self._duration
+            self._heartbeat_group = partition if is_slow or self._heartbeat_failures else None
+            self._plan_heartbeat()
 
-    async def _upload_log_loop(self) -> None:
-        while (
-            await self._state.until(lambda: self._closed or self._log.pending_bytes)
-            and not self._closed
-        ):
-            with self._state:
-                fields, count = self._log.take()
-            if self._seconds_left:
-                await self._retry_request("logs", fields)
-            with self._state:
-                self._log.mark_sent(count)
-
-    async def _retry_request(self, action: str, fields: Mapping[str, Any]) -> None:
-        """Sends a request, retrying transient errors until the lease expires."""
-        failures = 0
-        while not self._closed:
+    async def _upload_log(self) -> bool:
+        """Sends one request's worth of the log. Returns true if more is left."""
+        with self._state:
+            fields, count = self._log.take()
+        if self._seconds_left and not self._closed:
             try:
-                await self._send(action, fields)
-                return
-            except BoomerangError as error:
-                if not self._seconds_left or not isinstance(error, RETRYABLE):
-                    self._logger.warning(
-                        "job %s: '%s' request failed, giving up: %s",
-                        self.job.id,
-                        action,
-                        error.detail,
-                    )
-                    return
-            failures += 1
-            await self._back_off(failures)
+                await self._retry_request("logs", fields)
+            except Exception as error:
+                self._logger.warning("log upload failed job=%s error=%s", self.job.id, error)
+        with self._state:
+            self._log.mark_sent(count)
+            return bool(self._log.pending_bytes)
 
-    async def _back_off(self, failures: int) -> None:
-        await self._state.until(
-            lambda: self._closed, monotonic() + min(backoff(failures), self._duration / 10)
-        )
+    async def _retry_request(self, action: str, fields: Mapping[str, Any]) -> Any:
+        """Sends a request, retrying transient errors until the lease expires or is closed."""
+        failures = 0
+        while True:
+            try:
+                return await self._send(action, fields)
+            except RETRYABLE:
+                failures += 1
+                if not self._seconds_left or await self._state.until(
+                    lambda: self._closed, monotonic() + self._retry_delay(failures)
+                ):
+                    raise
 
-    async def _send(
-        self, action: str, fields: Mapping[str, Any], traffic: Traffic = "calls"
-    ) -> Any:
+    def _retry_delay(self, failures: int) -> float:
+        return min(backoff(failures), self._duration / 10)
+
+    async def _send(self, action: str, fields: Mapping[str, Any]) -> Any:
         path = resource_path("jobs", self.job.id, f"/{action}")
         body = {"token": self.token, **fields}
-        # Time out early enough to try another node before the lease expires, even without a hedge.
-        timeout = max(self._duration / 4, 0.5)
         try:
             return await self._client._request(
-                "POST", path, body, idempotent=True, single_attempt_timeout=timeout, traffic=traffic
+                "POST", path, body, idempotent=True, single_attempt_timeout=self._request_timeout
             )
         except StaleLease:
             self._lose()

@@ -133,7 +133,7 @@ def failure(error: BaseException, stopped: Optional[StopReason]) -> Report:
     elif stopped == "shutdown":
         return "release", {}
     else:
-        text = f"stopped: {stopped}" if stopped else f"{type(error).__name__}: {error}"
+        text = f"stopped: {stopped}" if stopped else f"{type(error).__name__}: {_message(error)}"
     return "fail", {"error": _error_text(text), "stack": stack_of(error), **fields}
 
 
@@ -153,6 +153,13 @@ def stack_of(error: BaseException) -> str:
         errors="replace"
     )[-_STACK_BYTES_MAX:]
     return stack.decode(errors="ignore")
+
+
+def _message(error: BaseException) -> str:
+    try:
+        return str(error)
+    except Exception:
+        return "<str() failed>"
 
 
 def _error_text(text: str) -> str:

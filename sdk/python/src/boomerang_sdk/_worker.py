@@ -10,7 +10,8 @@ replacement. So the poll loop runs only when the queues could not fill every slo
 - `_Lifecycle`: whether the worker is registered, stopping or ended.
 - `_Slots`: the leases, and how many more jobs the worker may claim.
 - `_ReportQueue`: the finished jobs whose reports have not been sent.
-- `_Upkeep`: one timer for the heartbeats and deadlines of all leases.
+- `Upkeep`: one timer for the heartbeats and deadlines of all leases.
+- `LogUploads`: the jobs whose logs have unsent lines.
 - `_Registration`: the worker's own registration and heartbeats.
 - `_WorkerApi`: the requests under `/v1/workers/{id}`.
 
@@ -21,6 +22,8 @@ a finished job wakes only the loop that has work to do.
 from __future__ import annotations
 
 import math
+import os
+import re
 import secrets
 import socket
 from collections import deque
@@ -45,6 +48,7 @@ from ._load import ResourceBudget
 from ._requests import BATCH_BYTES_MAX, encode, resource_path
 from ._retries import RETRYABLE, Claim, backoff, log
 from ._times import Duration, duration_to_wire, to_seconds
+from ._upkeep import LogUploads, Upkeep
 from .errors import BoomerangError, Conflict, InvalidRequest, NotFound, Unauthorized
 from .models import Job, Resources
 
@@ -55,6 +59,7 @@ if TYPE_CHECKING:
 _JOBS_PER_REQUEST = 256
 # The node's limit on the names of a worker's handlers, each with 8 bytes of overhead.
 _HANDLERS_BYTES_MAX = 16 << 10
+_WORKER_ID_BYTES_MAX = 128
 _REPORTS_IN_FLIGHT = 2
 # Longer than the 2 s for which the node lets a slow report delay the jobs that it has claimed.
 # Heartbeats keep the finished jobs' leases alive meanwhile.
@@ -67,6 +72,12 @@ _FATAL = (Unauthorized, InvalidRequest, Conflict)
 # Seconds to wait, once the shutdown grace period is over, for handlers to stop and for their
 # outcomes to be reported.
 _RELEASE_TIMEOUT = 10.0
+
+
+def default_worker_id() -> str:
+    suffix = f"-{os.getpid()}-{secrets.token_hex(3)}"
+    host = re.sub(r"[^A-Za-z0-9_.:@-]", "-", socket.gethostname()).lstrip("-.:@") or "host"
+    return host[: _WORKER_ID_BYTES_MAX - len(suffix)] + suffix
 
 
 class _Finished(NamedTuple):
@@ -100,7 +111,7 @@ class Worker:
             The worker gets no other jobs.
         queues: 1 to 32 queue names, in order of preference.
         concurrency: maximum number of jobs that run at once.
-        id: a unique worker ID. Default: a random one.
+        id: a unique worker ID. Default: `HOST-PID-RANDOM`.
         capacity: the total resources available to jobs, and the worker's labels.
         load_max: while the machine's CPU or memory use is above this percentage, the worker claims
             no job that declares CPU or memory. 100 turns this off. Works only on Linux.
@@ -119,8 +130,9 @@ class Worker:
             raise ValueError("load_max must be a percentage from 1 to 100")
         for handler in handlers.values():
             Runtime.check_worker_handler(handler)
-        self.id = id or f"python-{secrets.token_hex(6)}"
+        self.id = id or default_worker_id()
         self._client = client
+        self._concurrency = concurrency
         self._handlers = dict(handlers)
         self._queues = [queues] if isinstance(queues, str) else list(queues)
         handlers_bytes = sum(len(name.encode()) + 8 for name in handlers)
@@ -138,7 +150,10 @@ class Worker:
         self._lifecycle = _Lifecycle()
         self._slots = _Slots(self._lifecycle, concurrency, ResourceBudget(capacity, load_max))
         self._reports = _ReportQueue(self._lifecycle)
-        self._upkeep = _Upkeep(self._lifecycle, self._slots, self._executor)
+        self._upkeep = Upkeep(
+            client, self._executor, self._lifecycle.new_monitor(), self._slots.leases
+        )
+        self._log_uploads = LogUploads(self._executor, self._lifecycle.new_monitor())
         self._api = _WorkerApi(self._lifecycle, client, self.id, self._heartbeat_interval)
         self._registration = _Registration(
             self._lifecycle, self._slots, self._api, profile, self._heartbeat_interval
@@ -180,9 +195,16 @@ class Worker:
 
     def _run(self) -> None:
         lifecycle = self._lifecycle
+        log.info(
+            "worker started id=%s queues=%s handlers=%s concurrency=%d",
+            self.id,
+            ",".join(self._queues),
+            ",".join(self._handlers),
+            self._concurrency,
+        )
         heartbeat_task = Background(self._repeat, self._registration.renew, lambda: lifecycle.ended)
         poll_task = Background(self._repeat, self._poll, lambda: lifecycle.stopping)
-        Background(self._repeat, self._upkeep.start_due, lambda: lifecycle.ended)
+        Background(self._repeat, self._keep_leases, lambda: lifecycle.ended)
         for _ in range(_REPORTS_IN_FLIGHT):
             Background(self._repeat, self._report, lambda: lifecycle.ended)
 
@@ -199,6 +221,13 @@ class Worker:
         lifecycle.end()
         heartbeat_task.join()
         self._registration.leave()
+        if lifecycle.error:
+            log.error("worker stopped id=%s reason=error error=%s", self.id, lifecycle.error)
+        else:
+            log.info("worker stopped id=%s reason=%s", self.id, lifecycle.stop_reason)
+
+    def _keep_leases(self) -> None:
+        self._upkeep.run_due(lambda: self._lifecycle.ended)
 
     def _wait_for_jobs(self, deadline: float) -> None:
         """Returns early if another call of `stop` shortens the grace period."""
@@ -254,9 +283,11 @@ class Worker:
         self, claim: Optional[Mapping[str, Any]], claimed: list[_wire.Lease], sent_at: float
     ) -> None:
         """Ends the claim's reservation and starts the jobs that it returned."""
+        schedule = Runtime.from_any_thread(self._upkeep.schedule)
+        upload_log = Runtime.from_any_thread(self._log_uploads.add)
         with self._lifecycle.lock:
             leases = [
-                Lease(self._client, item, sent_at, self._heartbeat_interval, self._upkeep.wake)
+                Lease(self._client, item, sent_at, self._heartbeat_interval, schedule, upload_log)
                 for item in claimed
             ]
             self._slots.occupy(leases, reserved=claim["slots"] if claim else 0)
@@ -292,29 +323,36 @@ class Worker:
         try:
             response, sent_at = self._api.report(batch, claim)
             stored = {
-                lease
+                lease: result["state"]
                 for lease, result in zip(leases, response["results"])
                 if "problem" not in result
             }
             claimed = response["leases"]
         except Exception as error:
             log.warning("worker %s: %s; reporting %d jobs separately", self.id, error, len(batch))
-            stored, claimed = set(), []
+            stored, claimed = {}, []
+        for item in batch:
+            if item.lease in stored:
+                item.lease._log_outcome(item.report, stored[item.lease])
         with self._lifecycle.lock:
             for item in batch:
                 if item.lease in stored:
                     item.lease._close()
                 else:
                     self._executor.start(self._report_separately, item)
-            self._slots.end_report(leases, stored)
+            self._slots.end_report(leases, set(stored))
             self._start_jobs(claim, claimed, sent_at)
 
     def _report_separately(self, finished: _Finished) -> None:
         """Gives a report its own retries and errors, so that it cannot hold up other jobs."""
+        lease = finished.lease
         try:
-            finished.lease._retry_request(*finished.report)
+            response = lease._retry_request(*finished.report)
+            lease._log_outcome(finished.report, response["state"])
+        except Exception as error:
+            lease._log_outcome(finished.report, error)
         finally:
-            self._forget(finished.lease)
+            self._forget(lease)
 
     def _forget(self, lease: Lease) -> None:
         lease._close()
@@ -329,6 +367,7 @@ class _Lifecycle:
         self.registered = False
         self.stopping = False
         """Whether the worker has stopped claiming jobs. It still runs and reports its own."""
+        self.stop_reason = ""
         self.grace_deadline = math.inf
         """When a stopping worker tells its remaining handlers to stop."""
         self.ended = False
@@ -358,8 +397,9 @@ class _Lifecycle:
             self.registered = registered
             self._wake_all()
 
-    def stop(self, grace_deadline: float) -> None:
+    def stop(self, grace_deadline: float, reason: str = "shutdown") -> None:
         with self.lock:
+            self.stop_reason = self.stop_reason or reason
             self.stopping = True
             self.grace_deadline = min(self.grace_deadline, grace_deadline)
             self._wake_all()
@@ -492,42 +532,6 @@ class _ReportQueue:
             return batch
 
 
-class _Upkeep:
-    """Starts a lease's background loops when it first needs them, with one timer for all leases."""
-
-    def __init__(self, lifecycle: _Lifecycle, slots: _Slots, executor: Executor) -> None:
-        self._lifecycle = lifecycle
-        self._slots = slots
-        self._executor = executor
-        self._next_due = math.inf
-        self._is_outdated = False
-        self._became_outdated = lifecycle.new_monitor()
-
-    def schedule(self, lease: Lease) -> None:
-        """Takes a new lease into account. The caller must hold the lock."""
-        if lease._upkeep_at < self._next_due:
-            self.wake()
-
-    def wake(self) -> None:
-        """Makes `start_due` look at the leases again."""
-        with self._became_outdated:
-            self._is_outdated = True
-
-    def start_due(self) -> None:
-        """Starts the loops of the leases that are due, and waits until the next one is."""
-        with self._lifecycle.lock:
-            now = monotonic()
-            leases = self._slots.leases
-            for lease in leases:
-                if lease._upkeep_at <= now:
-                    lease._start_upkeep(self._executor)
-            self._is_outdated = False
-            self._next_due = min((lease._upkeep_at for lease in leases), default=math.inf)
-            self._became_outdated.until(
-                lambda: self._is_outdated or self._lifecycle.ended, self._next_due
-            )
-
-
 class _Registration:
     """Keeps the worker registered with the cluster."""
 
@@ -566,7 +570,7 @@ class _Registration:
         lifecycle.set_registered(True)
         # A drain without `terminate` needs no handling: polls return no jobs while it lasts.
         if instructions["terminate"]:
-            lifecycle.stop(grace_deadline=math.inf)
+            lifecycle.stop(grace_deadline=math.inf, reason="drained")
         lifecycle.until(lambda: lifecycle.ended, sent_at + self._heartbeat_interval)
 
     def leave(self) -> None:
