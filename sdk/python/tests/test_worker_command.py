@@ -3,20 +3,24 @@
 from __future__ import annotations
 
 import os
+import py_compile
+import re
 import signal
 import subprocess
+import sys
 import uuid
+from collections import Counter
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any, Iterator
 
 import pytest
-from node import ADMIN, TIMEOUT, wait_until, worker_command
+from node import ADMIN, TIMEOUT, environment, wait_until, worker_command
 
 from boomerang_sdk import Boomerang, Job
 
 APPS = """
-import asyncio, logging, os, re, subprocess, time
+import asyncio, contextlib, logging, os, re, subprocess, time
 from boomerang_sdk import App, AsyncApp
 
 app = App()
@@ -24,14 +28,20 @@ async_app = AsyncApp()
 
 @app.job()
 def act(ctx, action):
-    children = [subprocess.Popen(["sleep", "600"]).pid] if action == "hang" else []
+    children = [subprocess.Popen(["sleep", "600"]).pid] if action in ("hang", "ignore") else []
     ctx.progress([os.getpid(), *children])
     logging.info("doing %s", action)
     if action == "hang":
         # Holds the interpreter's lock, so no other thread of this process runs.
         re.match("(a+)+$", "a" * 64 + "b")
+    if action == "ignore":
+        time.sleep(600)
     if action == "crash":
         os._exit(3)
+    if action == "raise":
+        raise KeyError(action)
+    if action == "version":
+        return VERSION
     if action == "steps":
         ctx.sleep("1ms")
     while action == "gate" and not os.path.exists("gate"):
@@ -42,8 +52,11 @@ def act(ctx, action):
 @async_app.job(name="act")
 async def act_async(ctx, action):
     ctx.progress([os.getpid()])
-    if action == "gate":
-        await asyncio.sleep(600)
+    while action == "ignore":
+        with contextlib.suppress(asyncio.CancelledError):
+            await asyncio.sleep(600)
+    while action == "gate" and not os.path.exists("gate"):
+        await asyncio.sleep(0.01)
     return await ctx.step("pid", os.getpid)
 """
 
@@ -145,9 +158,11 @@ def test_shutdown_finishes_or_releases_jobs(harness: Harness) -> None:
     wait_until(lambda: not any(map(is_running, pids + children)))
 
 
-def test_killed_command_leaves_no_process(harness: Harness) -> None:
-    worker = harness.start("apps:app", "--processes", "1")
-    pids = harness.pids(harness.enqueue("hang"))
+@pytest.mark.parametrize("options", ["--processes 1", "--reload", "--reload --processes 1"])
+def test_killed_command_leaves_no_process(harness: Harness, options: str) -> None:
+    worker = harness.start("apps:app", *options.split())
+    # Only a handler in a process of its own can report progress while it hangs.
+    pids = harness.pids(harness.enqueue("hang" if "--processes" in options else "ignore"))
     worker.kill()
     wait_until(lambda: not any(map(is_running, pids)))
 
@@ -165,6 +180,113 @@ def test_handler_that_obeys_a_stop_keeps_its_process(harness: Harness, app: str,
     assert (pid == worker.pid) == (mode == "--concurrency")
     worker.terminate()
     assert worker.wait(TIMEOUT) == 0 and not is_running(pid)
+
+
+@pytest.mark.parametrize("app", ["app", "async_app"])
+def test_each_process_runs_its_share_of_jobs(harness: Harness, app: str) -> None:
+    harness.start(f"apps:{app}", "--processes", "2", "--concurrency", "3")
+    ids = [harness.enqueue("gate") for _ in range(6)]
+    pids = [harness.pids(id)[0] for id in ids]
+    assert list(Counter(pids).values()) == [3, 3]
+    waiting = harness.enqueue("quick")
+    assert harness.client.wait_for_job(waiting, timeout="300ms").last_attempt is None
+    (harness.directory / "gate").touch()
+    assert [harness.finished(id).result for id in ids] == pids
+    assert harness.finished(waiting).result in pids
+
+
+@pytest.mark.parametrize(
+    ("app", "action"), [("app", "hang"), ("app", "ignore"), ("async_app", "ignore")]
+)
+def test_siblings_of_a_killed_handler_lose_no_attempt(
+    harness: Harness, app: str, action: str
+) -> None:
+    harness.start(f"apps:{app}", "--processes", "1", "--concurrency", "3", "--kill-after", "100ms")
+    siblings = [harness.enqueue("gate") for _ in range(2)]
+    (old_pid,) = {harness.pids(id)[0] for id in siblings}
+    stuck = harness.enqueue(action)
+    harness.pids(stuck)
+    harness.client.cancel_job(stuck)
+    assert harness.finished(stuck).state == "cancelled" and not is_running(old_pid)
+    (harness.directory / "gate").touch()
+    for job in map(harness.finished, siblings):
+        assert (job.state, job.attempt) == ("succeeded", 1) and job.result != old_pid
+
+
+def test_crash_fails_and_logs_every_job_of_its_process(
+    harness: Harness, capfd: pytest.CaptureFixture[str]
+) -> None:
+    worker = harness.start("apps:app", "--processes", "1", "--concurrency", "2")
+    raised = harness.finished(harness.enqueue("raise")).id
+    sibling = harness.enqueue("gate")
+    harness.pids(sibling)
+    crashed = harness.enqueue("crash")
+    assert [harness.finished(id).state for id in (sibling, crashed)] == ["failed", "failed"]
+    worker.terminate()
+    assert worker.wait(TIMEOUT) == 0
+    log = capfd.readouterr().err
+    for id, error in [(raised, "KeyError"), (sibling, "status 3"), (crashed, "status 3")]:
+        (line,) = [line for line in log.splitlines() if id in line]
+        assert "ERROR boomerang_sdk: final attempt failed" in line and error in line
+    assert "in act\n" in log, "the child's traceback must be logged"
+    (name,) = re.findall(rf"started id=(\S+-{worker.pid}-\w+) .* handlers=act concurrency=2", log)
+    assert f"worker stopped id={name} reason=shutdown" in log
+
+
+def test_failure_is_shown_without_logging_configuration(harness: Harness) -> None:
+    id = harness.enqueue("raise")
+    code = f"""
+from apps import app
+app.execute_middleware(lambda ctx, payload, call_next: worker.stop() or call_next(payload))
+worker = app.worker(queues={harness.queue!r}, poll_wait="100ms")
+worker.run()
+"""
+    process = subprocess.run(
+        [sys.executable, "-c", code],
+        cwd=harness.directory,
+        env=environment(harness.url),
+        capture_output=True,
+        text=True,
+        timeout=TIMEOUT,
+    )
+    assert process.stderr.count(f"final attempt failed job={id}") == 1, process.stderr
+
+
+@pytest.mark.parametrize("options", [[], ["--processes", "1"]])
+def test_reload_is_graceful_and_survives_a_syntax_error(
+    harness: Harness, options: list[str], capfd: pytest.CaptureFixture[str]
+) -> None:
+    def wait_for_log(text: str) -> None:
+        wait_until(lambda: text in log())
+
+    def log() -> str:
+        # Unlike `capfd.readouterr`, this does not truncate the file while others write to it.
+        return Path(f"/proc/{command.pid}/fd/2").read_text()
+
+    source = harness.directory / "nested" / "settings.py"
+    source.parent.mkdir()
+    source.write_text("VERSION = 1")
+    # A cache that no edit invalidates, like one from the same second.
+    py_compile.compile(str(source), invalidation_mode=py_compile.PycInvalidationMode.UNCHECKED_HASH)
+    with (harness.directory / "apps.py").open("a") as apps:
+        apps.write("from nested.settings import VERSION\n")
+    command = harness.start("apps:app", "--reload", "--grace", "10m", *options)
+    running = harness.enqueue("gate")
+    (old_pid,) = harness.pids(running)
+
+    source.write_text("VERSION = (")
+    wait_for_log(f"reloading file={source}")
+    (harness.directory / "gate").touch()
+    assert harness.finished(running).result == old_pid
+    wait_for_log("waiting for a file to change")
+    assert "SyntaxError" in log() and not is_running(old_pid)
+
+    source.write_text("VERSION = 2")
+    assert harness.finished(harness.enqueue("version")).result == 2
+    pid = harness.finished(harness.enqueue("quick")).result
+    command.send_signal(signal.SIGINT)
+    assert command.wait(TIMEOUT) == 0 and not is_running(pid)
+    assert capfd.readouterr().err.count("reloading") == 2
 
 
 def test_wrong_app_is_explained(harness: Harness, capfd: pytest.CaptureFixture[str]) -> None:

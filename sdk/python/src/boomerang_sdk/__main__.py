@@ -9,9 +9,10 @@ import signal
 import sys
 from typing import Any
 
-from ._app_async import AsyncApp
 from ._processes import ProcessWorker, load_app
+from ._reload import run_with_reload
 from ._times import to_seconds
+from ._worker_async import AsyncWorker
 from .errors import BoomerangError
 
 _SIGNALS = (signal.SIGINT, signal.SIGTERM)
@@ -32,23 +33,27 @@ def parse_arguments() -> dict[str, Any]:
     parser = argparse.ArgumentParser(prog="python -m boomerang_sdk")
     commands = parser.add_subparsers(required=True, metavar="COMMAND")
     command = commands.add_parser(
-        "worker", help="run an app's jobs", argument_default=argparse.SUPPRESS
+        "worker", help="run an app's jobs", argument_default=argparse.SUPPRESS, allow_abbrev=False
     )
     command.add_argument(
         "app", metavar="MODULE:VARIABLE", help="the App or AsyncApp, such as billing:app"
     )
-    mode = command.add_mutually_exclusive_group()
-    mode.add_argument(
+    command.add_argument(
         "--processes",
         type=count,
         metavar="N",
-        help="run N jobs at once, each in a process that can be killed",
+        help="run handlers in N processes, which can be killed",
     )
-    mode.add_argument(
+    command.add_argument(
         "--concurrency",
         type=count,
-        metavar="N",
-        help="run N jobs at once, on threads or asyncio tasks (default: 1)",
+        metavar="M",
+        help="run M jobs at once in each process, on threads or asyncio tasks (default: 1)",
+    )
+    command.add_argument(
+        "--reload",
+        action="store_true",
+        help="for development: restart gracefully when a Python file changes",
     )
     command.add_argument(
         "--queue",
@@ -82,6 +87,9 @@ def parse_arguments() -> dict[str, Any]:
 def main() -> None:
     options = parse_arguments()
     target = options.pop("app")
+    if options.pop("reload", False):
+        run_with_reload(target, [word for word in sys.argv[1:] if word != "--reload"])
+        return
     app = load_app(target)
     # A second signal ends the grace period.
     graces = itertools.chain([options.pop("grace", "20s")], itertools.repeat("0s"))
@@ -100,7 +108,7 @@ def main() -> None:
             asyncio.get_running_loop().add_signal_handler(number, stop)
         await worker.run()
 
-    if isinstance(app, AsyncApp) and not isinstance(worker, ProcessWorker):
+    if isinstance(worker, AsyncWorker):
         asyncio.run(run_async())
     else:
         for number in _SIGNALS:

@@ -1,12 +1,14 @@
 """A worker that runs each handler in a child process, which it can kill.
 
-The parent claims jobs and holds their leases, so a handler cannot delay a heartbeat. A child runs
-one job at a time, so killing it affects no other job. The child sends requests for its lease over a
-socket, and the parent only ever writes a job or a response, so a hung child cannot block it.
+The parent claims jobs and holds their leases, so a handler cannot delay a heartbeat. It has two
+sockets to each child:
 
-The child sends `"ready"` once. For each claim that it then receives, it sends any number of
-`(method, arguments, options)`, each answered with `(stopped, seconds_left)`, and finally
-`("report", report)`. `None` in place of a claim makes it exit.
+- `claims` carries jobs to the child. `None` makes it exit.
+- `calls` carries the child's requests, `(key, method, arguments, options)`, one at a time. `key`
+  identifies an attempt. `method` is a method of its lease, or `ready`, `poll` or `report`. Each
+  response has the seconds that remain of that lease, and the stop reasons by key.
+
+The thread that decides to kill a child uses neither socket, so a hung child cannot block it.
 """
 
 from __future__ import annotations
@@ -21,20 +23,21 @@ import signal
 import subprocess
 import sys
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from functools import partial
 from multiprocessing.connection import Connection, Pipe
-from time import monotonic
-from typing import Any, Callable, NoReturn, Optional, Union
+from time import monotonic, sleep
+from typing import Any, Callable, NoReturn, Optional, Sequence
 
 from . import _output
-from ._app import App
-from ._app_async import AsyncApp
 from ._client import Boomerang
-from ._concurrency import AsyncRuntime, Background, Executor, Runtime
+from ._concurrency import AsyncExecutor, AsyncRuntime, Background, Executor, Runtime
 from ._lease import Lease
 from ._lease_async import AsyncLease
 from ._retries import backoff, log
 from ._worker import Worker
+from ._worker_async import AsyncWorker
 from .models import Job
 
 # Seconds between checks of whether a handler must stop, or its process has exited.
@@ -42,35 +45,33 @@ _CHECK_INTERVAL = 0.05
 # Kills the process group `$0` when standard input closes, however the parent has ended.
 _WATCHDOG = """trap '' HUP INT TERM; read -r _; kill -s KILL -- "-$0" 2>/dev/null"""
 
+# A job's ID and its lease's token.
+_Key = tuple[str, str]
 
-def load_app(target: str) -> Union[App, AsyncApp]:
+
+def load_app(target: str) -> Any:
     """Imports `module:attribute`, and sets up logging unless the module has."""
     module, _, attribute = target.partition(":")
     app = getattr(importlib.import_module(module), attribute or "app", None)
-    if not isinstance(app, (App, AsyncApp)):
-        sys.exit(
-            f"error: {target} is not an App or AsyncApp: pass MODULE:VARIABLE, such as billing:app"
-        )
-    logging.basicConfig(
-        level=logging.INFO, format="%(asctime)s %(levelname)s %(name)s: %(message)s"
-    )
+    if not hasattr(app, "_handlers"):
+        sys.exit(f"error: {target} is not an App: pass MODULE:VARIABLE, such as billing:app")
+    set_up_logging()
     return app
 
 
-class _Child:
-    """A process with a process group of its own, which includes its handlers' subprocesses."""
+def set_up_logging() -> None:
+    logging.basicConfig(
+        level=logging.INFO, format="%(asctime)s %(levelname)s %(name)s: %(message)s"
+    )
 
-    def __init__(self, target: str) -> None:
-        self.connection, theirs = Pipe()
-        with theirs:
-            code = f"from {__name__} import serve; serve({target!r}, {theirs.fileno()})"
-            command = [sys.executable, "-u", "-c", code]
-            self.process = subprocess.Popen(
-                command,
-                stdin=subprocess.DEVNULL,
-                pass_fds=[theirs.fileno()],
-                start_new_session=True,
-            )
+
+class ProcessGroup:
+    """A Python process and its subprocesses. None of them outlives the current process."""
+
+    def __init__(self, arguments: Sequence[str], **options: Any) -> None:
+        self.process = subprocess.Popen(
+            [sys.executable, "-u", *arguments], start_new_session=True, **options
+        )
         self._watchdog = subprocess.Popen(
             ["/bin/sh", "-c", _WATCHDOG, str(self.process.pid)],
             stdin=subprocess.PIPE,
@@ -78,50 +79,91 @@ class _Child:
         )
         self._lock = threading.Lock()
 
-    def receive(self) -> Any:
-        """Returns a message, or `None` if none comes soon. Raises `EOFError` after an exit."""
-        if self.connection.poll(_CHECK_INTERVAL):
-            return self.connection.recv()
-        # A process that the handler has forked may keep the socket open.
-        if self.process.returncode is not None and not self.connection.poll():
-            raise EOFError
-        return None
-
-    def kill(self) -> int:
-        """Kills the process group, and returns the child's exit status."""
+    def kill(self) -> str:
+        """Kills what is left of the group, and describes how the process ended."""
         with self._lock:
             if self._watchdog.returncode is None:
                 self._watchdog.communicate()
                 self.process.kill()
-        return self.process.wait()
+        status = self.process.wait()
+        return f"was killed by signal {-status}" if status < 0 else f"exited with status {status}"
+
+
+class _Attempt:
+    def __init__(self, lease: Lease) -> None:
+        self.lease = lease
+        self._ending: Optional[BaseException] = None
+
+    def end(self, ending: BaseException) -> None:
+        with self.lease._state:
+            self._ending = ending
+
+    def wait(self, deadline: float) -> None:
+        """Raises the attempt's ending, unless `deadline` passes first."""
+        self.lease._state.until(lambda: self._ending, deadline)
+        if self._ending:
+            raise self._ending
+
+    def wait_for_stop(self) -> None:
+        self.lease._state.until(lambda: self._ending or self.lease.stopped)
+
+
+class _Child(ProcessGroup):
+    def __init__(self, target: str, concurrency: int) -> None:
+        self.attempts: dict[_Key, _Attempt] = {}
+        """The running handlers. The worker's lock guards this."""
+        their_claims, self._claims = Pipe()
+        their_calls, self.calls = Pipe()
+        self._claims_lock = threading.Lock()
+        with their_claims, their_calls:
+            descriptors = their_claims.fileno(), their_calls.fileno()
+            code = f"from {__name__} import serve; serve({target!r}, {concurrency}, *{descriptors})"
+            super().__init__(["-c", code], stdin=subprocess.DEVNULL, pass_fds=descriptors)
+
+    def send(self, claim: object) -> None:
+        with self._claims_lock, suppress(OSError):
+            self._claims.send(claim)
+
+    def receive(self) -> Any:
+        """Returns a request, or `None` if none comes soon. Raises `EOFError` after an exit."""
+        if self.calls.poll(_CHECK_INTERVAL):
+            return self.calls.recv()
+        # A process that a handler has forked may keep the socket open.
+        if self.process.poll() is not None and not self.calls.poll():
+            raise EOFError
+        return None
 
 
 class ProcessWorker(Worker):
-    """Claims only as many jobs as it has children that have finished importing the app."""
+    """Claims jobs only for the children that have finished importing the app."""
 
     def __init__(
         self,
-        app: Union[App, AsyncApp],
+        app: Any,
         target: str,
         processes: int,
         kill_after: float,
+        concurrency: int = 1,
         **options: Any,
     ) -> None:
-        handlers = dict.fromkeys(app._handlers(), self._run_in_child)
+        """concurrency: the number of jobs in each process."""
+        template = app.worker()
         super().__init__(
-            Boomerang(**app.client._options),
-            handlers,
-            concurrency=processes,
-            **{"queues": app._queues(), **options},
+            Boomerang(**template._client._options),
+            dict.fromkeys(template._handlers, self._run_in_child),
+            concurrency=processes * concurrency,
+            **{"queues": template._queues, **options},
         )
-        self._registration.prepare = lambda: Runtime.resolve(app.put_schedules())
+        self._registration.prepare = lambda: Runtime.resolve(template._registration.prepare())
         self._target = target
         self._processes = processes
+        self._jobs_per_child = concurrency
         self._kill_after = kill_after
         self._slots.resize(0)
         self._children_changed = self._lifecycle.new_monitor()
+        self._children: set[_Child] = set()
+        # The children that take new jobs.
         self._ready: set[_Child] = set()
-        self._idle: list[_Child] = []
         self._is_closed = False
 
     def run(self) -> None:
@@ -131,11 +173,10 @@ class ProcessWorker(Worker):
         finally:
             with self._children_changed:
                 self._is_closed = True
-                children = list(self._ready)
-                for child in self._idle:
-                    # An idle child then exits normally, and runs its exit handlers.
-                    with suppress(OSError):
-                        child.connection.send(None)
+                children = list(self._children)
+                for child in self._ready:
+                    # The child then exits normally, and runs its exit handlers.
+                    self._executor.start(child.send, None)
             self._children_changed.until(lambda: not self._ready, monotonic() + self._kill_after)
             for child in children:
                 child.kill()
@@ -150,111 +191,147 @@ class ProcessWorker(Worker):
         ):
             failures += 1
             try:
-                child = _Child(self._target)
+                child = _Child(self._target, self._jobs_per_child)
             except OSError as error:
                 log.error("cannot start a handler process: %s", error)
                 continue
+            with self._lifecycle.lock:
+                self._children.add(child)
             with suppress(EOFError, OSError):
-                # Wait for "ready".
-                while not self._is_closed and child.receive() is None:
-                    pass
-                if self._add(child):
-                    failures = 0
-                    child.process.wait()
+                while child in self._ready or not self._is_closed:
+                    if request := child.receive():
+                        failures = 0
+                        child.calls.send(self._answer(child, *request))
             status = self._remove(child)
             if not self._is_closed:
                 log.warning("handler process %d %s; starting another", child.process.pid, status)
 
-    def _add(self, child: _Child) -> bool:
+    def _answer(
+        self, child: _Child, key: _Key, method: str, arguments: Any, options: Any
+    ) -> tuple[float, dict[_Key, _output.StopReason]]:
         with self._lifecycle.lock:
-            if not self._is_closed:
+            if method == "ready" and not self._is_closed:
                 self._ready.add(child)
-                self._idle.append(child)
-                self._slots.resize(len(self._ready))
-            return not self._is_closed
+                self._slots.resize(len(self._ready) * self._jobs_per_child)
+            # A thread that a handler has left behind may still use the lease of an ended attempt.
+            attempt = child.attempts.get(key)
+            if attempt and method == "report":
+                del child.attempts[key]
+                self._children_changed.wake()
+                attempt.end(_output.Reported(*arguments))
+            elif attempt:
+                getattr(attempt.lease, method)(*arguments, **options)
+            return attempt.lease._seconds_left if attempt else 0.0, {
+                other: running.lease.stopped
+                for other, running in child.attempts.items()
+                if running.lease.stopped and (method == "poll" or other == key)
+            }
 
-    def _remove(self, child: _Child) -> str:
-        """Kills a child if it is alive, and describes how it ended."""
+    def _retire(self, child: _Child) -> None:
         with self._children_changed:
             self._ready.discard(child)
-            self._idle = [other for other in self._idle if other is not child]
-            self._slots.resize(len(self._ready))
+            self._slots.resize(len(self._ready) * self._jobs_per_child)
+
+    def _remove(self, child: _Child) -> str:
+        """Ends a child and its attempts, and describes how it ended."""
+        # At shutdown, `run` lets a child that is ready finish its exit handlers.
+        if not self._is_closed:
+            self._retire(child)
+        # The socket closes before the process has exited, and a kill would replace its status.
+        with suppress(subprocess.TimeoutExpired):
+            child.process.wait(self._kill_after)
         status = child.kill()
-        return f"was killed by signal {-status}" if status < 0 else f"exited with status {status}"
+        with self._lifecycle.lock:
+            self._retire(child)
+            self._children.remove(child)
+            # The cause of a crash is unknown. If no job lost an attempt, it could recur forever.
+            crash = f"the handler's process {status}"
+            for attempt in child.attempts.values():
+                reason = attempt.lease.stopped
+                attempt.end(_output.Stopped(reason) if reason else _output.JobFailure(crash))
+            child.attempts.clear()
+        return status
 
     def _run_in_child(self, job: Job, lease: Lease) -> NoReturn:
+        attempt = _Attempt(lease)
         with self._lifecycle.lock:
-            if not self._idle:
+            child = min(self._ready, key=lambda child: len(child.attempts), default=None)
+            if child is None or len(child.attempts) >= self._jobs_per_child:
                 raise _output.JobRelease(
                     "the handler process exited before the job started", delay="0s"
                 )
-            child = self._idle.pop()
-        report = None
-        try:
-            child.connection.send(lease._claim)
-            report = self._serve_lease(child, lease)
-        except (EOFError, OSError):
-            # The socket closes before the process has exited, and a kill would replace its status.
-            with suppress(subprocess.TimeoutExpired):
-                child.process.wait(self._kill_after)
-            lease.check()
-            raise _output.JobFailure(f"the handler's process {self._remove(child)}") from None
-        finally:
-            if report is None:
-                self._remove(child)
+            child.attempts[job.id, lease.token] = attempt
+        self._executor.start(child.send, lease._claim)
+        attempt.wait_for_stop()
+        attempt.wait(self._kill_deadline(lease))
+        self._kill(child, attempt)
+        raise _output.Stopped(lease.stopped or "shutdown")
+
+    def _kill_deadline(self, lease: Lease) -> float:
+        # Another worker may get the job as soon as the lease has expired.
+        return monotonic() + min(self._kill_after, lease._seconds_left)
+
+    def _kill(self, child: _Child, stuck: _Attempt) -> None:
+        """Stops the child's other jobs as at a shutdown, which releases them, and then kills it."""
         with self._lifecycle.lock:
             if child in self._ready:
-                self._idle.append(child)
-        raise _output.Reported(report)
+                log.warning(
+                    "job %s: killing its handler, which ignored the request to stop (%s)",
+                    stuck.lease.job.id,
+                    stuck.lease.stopped,
+                )
+            self._retire(child)
+            for attempt in child.attempts.values():
+                attempt.lease._stop("shutdown")
+            self._children_changed.until(
+                lambda: child.attempts.keys() <= {(stuck.lease.job.id, stuck.lease.token)},
+                self._kill_deadline(stuck.lease),
+            )
+        child.kill()
 
-    def _serve_lease(self, child: _Child, lease: Lease) -> _output.Report:
-        """Answers the child's requests until it reports. Raises `Stopped` if it must be killed."""
-        kill_at = math.inf
+
+class _Parent:
+    """A child's connection to the worker."""
+
+    def __init__(self, calls: Connection) -> None:
+        self.stop_handlers: dict[_Key, Callable[..., None]] = {}
+        self._calls = calls
+        self._lock = threading.RLock()
+        self._pid = os.getpid()
+
+    def call(self, key: Optional[_Key], method: str, *arguments: Any, **options: Any) -> float:
+        """Returns the seconds that remain of the lease."""
+        # A process that a handler has forked must not use the socket.
+        if os.getpid() != self._pid:
+            return 0.0
+        with self._lock:
+            self._calls.send((key, method, arguments, options))
+            seconds_left, stopped = self._calls.recv()
+        for other, reason in stopped.items():
+            if stop := self.stop_handlers.get(other):
+                stop(reason)
+        return float(seconds_left)
+
+    def watch(self) -> None:
+        """Passes stops on to the handlers that do not call their leases."""
         while True:
-            message = child.receive()
-            if message and message[0] == "report":
-                report: _output.Report = message[1]
-                return report
-            if message:
-                method, arguments, options = message
-                getattr(lease, method)(*arguments, **options)
-                child.connection.send((lease.stopped, lease._seconds_left))
-            if lease.stopped:
-                # Another worker may get the job as soon as the lease has expired.
-                kill_at = min(kill_at, monotonic() + min(self._kill_after, lease._seconds_left))
-                if monotonic() >= kill_at:
-                    log.warning(
-                        "job %s: killing its handler, which ignored the request to stop (%s)",
-                        lease.job.id,
-                        lease.stopped,
-                    )
-                    raise _output.Stopped(lease.stopped)
+            sleep(_CHECK_INTERVAL)
+            if self.stop_handlers:
+                self.call(None, "poll")
 
 
 class _RemoteLease:
     """Makes a lease in the child forward its calls to the real one in the parent."""
 
-    _pid = 0
+    def __init__(self, parent: _Parent, client: Any, claim: Any) -> None:
+        self._parent = parent
+        self._key = claim["job"]["id"], claim["token"]
+        self._forward = partial(parent.call, self._key)
+        super().__init__(client, claim, monotonic(), math.inf)  # type: ignore[call-arg]
 
-    def _connect(self, connection: Connection, stop: Callable[..., None]) -> None:
-        self._connection: Optional[Connection] = connection
-        self._connection_lock = threading.RLock()
-        self._pid = os.getpid()
-        self._stop_handler = stop
-
-    def _forward(self, method: str, *arguments: Any, **options: Any) -> float:
-        """Returns the seconds that remain of the lease."""
-        # A process or thread that the handler has left behind must not use the next job's socket.
-        if os.getpid() != self._pid:
-            return 0.0
-        with self._connection_lock:
-            if self._connection is None:
-                return 0.0
-            self._connection.send((method, arguments, options))
-            stopped, seconds_left = self._connection.recv()
-        if stopped:
-            self._stop_handler(stopped)
-        return float(seconds_left)
+    def _report(self, report: _output.Report) -> None:
+        del self._parent.stop_handlers[self._key]
+        self._forward("report", report)
 
     def log(self, line: str, *, stderr: bool = False) -> None:
         self._forward("log", str(line), stderr=stderr)
@@ -277,10 +354,6 @@ class _RemoteLease:
     def _lose(self) -> None:
         self._forward("_lose")
 
-    def _watch(self, finished: threading.Event) -> None:
-        while not finished.wait(_CHECK_INTERVAL):
-            self._stop_if_due()
-
 
 class _ChildLease(_RemoteLease, Lease):
     pass
@@ -290,37 +363,46 @@ class _AsyncChildLease(_RemoteLease, AsyncLease):
     pass
 
 
-def serve(target: str, descriptor: int) -> None:
+def serve(target: str, concurrency: int, *descriptors: int) -> None:
     """The child's main function."""
     # A service manager may signal every process, but the parent decides when handlers stop.
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, lambda *_: None)
-    os.set_inheritable(descriptor, False)
-    connection = Connection(descriptor)
-    app: Any = load_app(target)
-    handlers = app._handlers()
+    for descriptor in descriptors:
+        os.set_inheritable(descriptor, False)
+    claims, calls = Connection(descriptors[0]), Connection(descriptors[1])
+    template = load_app(target).worker()
+    parent = _Parent(calls)
+
+    def next_claim() -> Any:
+        with suppress(EOFError):
+            return claims.recv()
+
+    def run(claim: Any) -> None:
+        lease = _ChildLease(parent, template._client, claim)
+        parent.stop_handlers[lease._key] = lease._stop
+        lease._report(lease._run_handler(template._handlers))
+
+    async def run_async(claim: Any) -> None:
+        lease = _AsyncChildLease(parent, template._client, claim)
+        parent.stop_handlers[lease._key] = AsyncRuntime.from_any_thread(lease._stop)
+        lease._report(await lease._run_handler(template._handlers))
+
+    async def serve_async() -> None:
+        # Handlers may occupy all threads of the loop's default pool.
+        reader = ThreadPoolExecutor(1)
+        while claim := await asyncio.wrap_future(reader.submit(next_claim)):
+            AsyncExecutor().start(run_async, claim)
+
+    Background(parent.watch)
+    parent.call(None, "ready")
+    if isinstance(template, AsyncWorker):
+        asyncio.run(serve_async())
+        return
     executor = Executor()
-    # One loop for all jobs, so that they can share connections.
-    loop = asyncio.new_event_loop() if isinstance(app, AsyncApp) else None
-
-    async def run_async(lease: Any) -> Any:
-        lease._stop_handler = AsyncRuntime.from_any_thread(lease._stop)
-        return await lease._run_handler(handlers)
-
-    connection.send("ready")
-    while claim := connection.recv():
-        lease: Any = (_AsyncChildLease if loop else _ChildLease)(
-            app.client, claim, monotonic(), math.inf, lambda: None
-        )
-        lease._connect(connection, lease._stop)
-        finished = threading.Event()
-        executor.start(lease._watch, finished)
-        report = (
-            loop.run_until_complete(run_async(lease))
-            if loop
-            else contextvars.Context().run(lease._run_handler, handlers)
-        )
-        finished.set()
-        with lease._connection_lock:
-            lease._connection = None
-            connection.send(("report", report))
+    while claim := next_claim():
+        if concurrency == 1:
+            # On the main thread, a handler can use signals.
+            contextvars.Context().run(run, claim)
+        else:
+            executor.start(run, claim)
