@@ -1,5 +1,6 @@
 // The job framework: enqueues typed jobs, and runs their handlers on a `Worker`.
 import { Boomerang, type CallOptions, checkCall } from "./client.js";
+import { type Codec, applyCodec, applyCodecToAll } from "./codec.js";
 import { Attempt, type JobContext, type Submit, permanentFailure } from "./context.js";
 import {
   ENQUEUE_OPTIONS,
@@ -7,17 +8,19 @@ import {
   JOB_SETTINGS,
   type JobDefinition,
   type JobSettings,
+  type SignalDefinition,
   newJob,
+  toSignal,
 } from "./definition.js";
 import { BoomerangError } from "./errors.js";
 import * as known from "./fields.js";
 import type { ActiveLease, Handler } from "./lease.js";
 import type { Cancelled, Created, Job, JobStep, NewJob, Timetable } from "./models.js";
 import { checkOptions, pick } from "./options.js";
-import { JobRelease, Suspended } from "./output.js";
+import { failureReport, successReport } from "./output.js";
 import { platform } from "./platform.js";
 import { isKey } from "./requests.js";
-import { decode, encode } from "./schema.js";
+import { type Rejection, decode, encode, toJson } from "./schema.js";
 import type { Duration } from "./times.js";
 import { PREPARE, WORKER_OPTIONS, Worker, type WorkerOptions } from "./worker.js";
 
@@ -28,7 +31,10 @@ export type JobHandler<Payload, Result> = (
 
 /** How a handler ended, unless it failed. */
 export interface Execution {
-  /** Whether the handler slept, waited or snoozed. It then has no result, and runs again later. */
+  /**
+   * Whether the handler slept, waited or snoozed, or a stopping worker released the job. It then
+   * has no result, and runs again later.
+   */
   suspended: boolean;
   result: unknown;
 }
@@ -40,12 +46,24 @@ export interface Middleware {
    * their payloads were validated. It may change the jobs, but not their number.
    */
   enqueue?<T>(jobs: NewJob[], next: (jobs: NewJob[]) => Promise<T>): Promise<T>;
-  /** Called for each attempt, with the JSON payload before it is validated. */
+  /**
+   * Called for each attempt, with the JSON payload before it is validated. `next` rejects with
+   * whatever fails the attempt. If the codec could not decode the payload, that is `undefined`.
+   */
   execute?(
     context: JobContext,
     payload: unknown,
     next: (payload: unknown) => Promise<Execution>,
   ): Promise<Execution>;
+}
+
+export interface AppOptions {
+  /**
+   * Default, in Node.js: a client for `BOOMERANG_URL` and `BOOMERANG_NAMESPACE`, with
+   * `BOOMERANG_TOKEN`, or `BOOMERANG_CLIENT` and `BOOMERANG_PASSWORD`.
+   */
+  client?: Boomerang;
+  codec?: Codec;
 }
 
 export interface AppWorkerOptions extends WorkerOptions {
@@ -103,12 +121,13 @@ export class JobHandle<Result> {
   /** Whether `enqueue` found this job by its `key` or `idempotencyKey`, and so stored nothing. */
   readonly duplicate: boolean;
   readonly #client: Boomerang;
+  readonly #codec: Codec | undefined;
   readonly #definition: JobDefinition<any, any, any, Result>;
   /** Set only for a key. */
   readonly #queue: string | undefined;
 
   constructor(
-    client: Boomerang,
+    { client, codec }: App,
     definition: JobDefinition<any, any, any, Result>,
     job: Pick<Created, "id" | "duplicate">,
     queue?: string,
@@ -116,6 +135,7 @@ export class JobHandle<Result> {
     this.id = job.id;
     this.duplicate = job.duplicate;
     this.#client = client;
+    this.#codec = codec;
     this.#definition = definition;
     this.#queue = queue;
   }
@@ -133,21 +153,35 @@ export class JobHandle<Result> {
       );
     if (job.state === "failed" || job.state === "cancelled") throw new JobFailed(job);
     if (job.state !== "succeeded") throw new ResultTimeout(job);
-    return decode(declared.result, job.result, (problem) =>
+    const json = await applyCodec(this.#codec, "decode", job.result);
+    return decode(declared.result, json, (problem) =>
       typeError(`invalid result of job ${job.id}: ${problem}`),
     );
   }
 
   /** Sends a signal for `JobContext.wait`. See `Boomerang.signalJob`. */
+  signal(signal: SignalDefinition<void, any> | string): Promise<void>;
+  signal<Payload = unknown>(
+    signal: SignalDefinition<Payload, any> | string,
+    payload: NoInfer<Payload>,
+    options?: CallOptions & { idempotencyKey?: string },
+  ): Promise<void>;
   async signal(
-    name: string,
+    signal: SignalDefinition | string,
     payload?: unknown,
     options: CallOptions & { idempotencyKey?: string } = {},
   ): Promise<void> {
-    await this.#client.signalJob(this.id, name, payload, {
-      ...checkCall(options, "idempotencyKey"),
-      queue: this.#queue,
-    });
+    const call = { ...checkCall(options, "idempotencyKey"), queue: this.#queue };
+    const { name, payload: schema } = toSignal(signal);
+    const json = await encode(schema, payload, (problem) =>
+      typeError(`invalid payload for signal "${name}": ${problem}`),
+    );
+    await this.#client.signalJob(
+      this.id,
+      name,
+      await applyCodec(this.#codec, "encode", json),
+      call,
+    );
   }
 
   /** Cancels the job and its unfinished children. See `Boomerang.cancelJob`. */
@@ -162,6 +196,8 @@ export class JobHandle<Result> {
 
 /** Enqueues the jobs that `defineJob` declares, and holds their handlers and schedules. */
 export class App {
+  client: Boomerang;
+  readonly codec: Codec | undefined;
   readonly #handlers = new Map<
     string,
     { definition: JobDefinition; handler: JobHandler<unknown, unknown> }
@@ -170,13 +206,16 @@ export class App {
   readonly #enqueueMiddleware: NonNullable<Middleware["enqueue"]>[] = [];
   readonly #executeMiddleware: NonNullable<Middleware["execute"]>[] = [];
 
-  /**
-   * @param client Default, in Node.js: a client for `BOOMERANG_URL` and `BOOMERANG_NAMESPACE`, with
-   * `BOOMERANG_TOKEN`, or `BOOMERANG_CLIENT` and `BOOMERANG_PASSWORD`.
-   */
-  constructor(public client: Boomerang = clientFromEnvironment()) {
+  /** A client is short for `{ client }`. */
+  constructor(options: AppOptions | Boomerang = {}) {
+    const { client = clientFromEnvironment(), codec } =
+      options instanceof Boomerang ? { client: options } : checkOptions(options, "client", "codec");
     if (!(client instanceof Boomerang))
-      throw new TypeError("App takes a client, not options; pass new Boomerang(options)");
+      throw new TypeError("client must be a Boomerang; pass new Boomerang(options)");
+    if (codec && (typeof codec.encode !== "function" || typeof codec.decode !== "function"))
+      throw new TypeError("codec must have the functions encode and decode");
+    this.client = client;
+    this.codec = codec;
   }
 
   /** Adds middleware. The first one that is added is the outermost. */
@@ -210,7 +249,7 @@ export class App {
     const created = await this.#submit([job], (jobs) =>
       this.client.createJob(jobs[0]!, { signal }),
     );
-    return new JobHandle(this.client, definition, created);
+    return new JobHandle(this, definition, created);
   }
 
   /**
@@ -229,7 +268,7 @@ export class App {
     );
     const results = await this.#submit(jobs, (jobs) => this.client.createJobs(jobs, { signal }));
     const handles = results.map((result) =>
-      result instanceof BoomerangError ? result : new JobHandle(this.client, definition, result),
+      result instanceof BoomerangError ? result : new JobHandle(this, definition, result),
     );
     if (handles.every((handle) => handle instanceof JobHandle)) return handles;
     throw new EnqueueFailed(handles);
@@ -242,12 +281,7 @@ export class App {
     options: { queue?: string } = {},
   ): JobHandle<Result> {
     const { queue = definition.options.queue } = checkOptions(options, "queue");
-    return new JobHandle(
-      this.client,
-      definition,
-      { id, duplicate: false },
-      isKey(id) ? queue : undefined,
-    );
+    return new JobHandle(this, definition, { id, duplicate: false }, isKey(id) ? queue : undefined);
   }
 
   /** Declares a schedule that enqueues a job. A starting worker or `putSchedules` stores it. */
@@ -322,10 +356,21 @@ export class App {
       const middleware = this.#enqueueMiddleware[index];
       return middleware
         ? middleware(changed, async (next) => callFrom(index + 1, next))
-        : send(changed);
+        : this.codec
+          ? this.#encodePayloads(changed).then(send)
+          : send(changed);
     };
     return callFrom(0, jobs);
   };
+
+  async #encodePayloads(jobs: NewJob[]): Promise<NewJob[]> {
+    const payloads = await applyCodecToAll(
+      this.codec,
+      "encode",
+      jobs.map(({ payload }) => payload),
+    );
+    return jobs.map((job, index) => ({ ...job, payload: payloads[index] }));
+  }
 
   async #runAttempt(
     lease: ActiveLease,
@@ -333,24 +378,64 @@ export class App {
     handler: JobHandler<unknown, unknown>,
   ): Promise<unknown> {
     const { job } = lease;
-    const steps = lease.steps.length < job.stepCount ? await this.#readSteps(lease) : lease.steps;
-    const attempt = new Attempt(lease, steps, this.#submit);
+    let { steps } = lease;
+    let json: unknown;
+    // The middleware sees this error, but cannot replace it.
+    let loadFailure: { error: unknown } | undefined;
+    try {
+      if (steps.length < job.stepCount) steps = await this.#readSteps(lease);
+      // The server returns an absent payload as an empty string without a content type.
+      const stored = job.payload === "" && !job.contentType ? null : (job.payload ?? null);
+      json = await applyCodec(this.codec, "decode", stored);
+    } catch (error) {
+      loadFailure = { error };
+    }
+    const attempt = new Attempt(lease, steps, this.#submit, this.codec);
     const invalid = (part: string) => (problem: string) =>
       permanentFailure(`invalid ${part} for job "${name}": ${problem}`);
     const execute = async (json: unknown) => {
-      const decoded = decode(options.payload, json, invalid("payload"));
-      const payload = decoded instanceof Promise ? await decoded : decoded;
-      return encode(
-        options.result,
-        await attempt.run(() => handler(attempt, payload)),
-        invalid("result"),
-      );
+      if (loadFailure) throw loadFailure.error;
+      const payload = await decode(options.payload, json, invalid("payload"));
+      const result = await attempt.run(() => handler(attempt, payload));
+      return encode(options.result, result, invalid("result"));
     };
-    // The server returns an absent payload as an empty string without a content type.
-    const json = job.payload === "" && !job.contentType ? null : (job.payload ?? null);
-    return await (this.#executeMiddleware.length
-      ? this.#executeInMiddleware(attempt, json, execute)
-      : execute(json));
+    if (!this.#executeMiddleware.length)
+      return applyCodec(this.codec, "encode", await execute(json));
+    return this.#executeInMiddleware(attempt, json, execute, invalid("result")).finally(() => {
+      if (loadFailure) throw loadFailure.error;
+    });
+  }
+
+  /**
+   * Resolves to the encoded result. The middleware sees an error from encoding it, but not a
+   * suspension or release, which is thrown again afterwards.
+   */
+  async #executeInMiddleware(
+    context: JobContext,
+    json: unknown,
+    execute: (payload: unknown) => Promise<unknown>,
+    rejectResult: Rejection,
+  ): Promise<unknown> {
+    let suspension: { error: unknown } | undefined;
+    let encoded: { text: string; stored: unknown } | undefined;
+    const innermost = async (payload: unknown): Promise<Execution> => {
+      try {
+        const result = await execute(payload);
+        const text = JSON.stringify(result);
+        const stored = await applyCodec(this.codec, "encode", result);
+        encoded = { text, stored: successReport(stored).fields?.["result"] };
+        return { suspended: false, result };
+      } catch (error) {
+        if (failureReport(error, context.stopped).outcome === "fail") throw error;
+        suspension = { error };
+        return { suspended: true, result: undefined };
+      }
+    };
+    const execution = await this.#callMiddleware(context, json, innermost);
+    if (suspension) throw suspension.error;
+    const result = toJson(execution.result, rejectResult);
+    if (encoded && encoded.text === JSON.stringify(result)) return encoded.stored;
+    return applyCodec(this.codec, "encode", result);
   }
 
   async #readSteps({ job, signal }: ActiveLease): Promise<JobStep[]> {
@@ -360,32 +445,20 @@ export class App {
     return steps;
   }
 
-  /** Hides a suspension from the middleware, and throws it again afterwards. */
-  async #executeInMiddleware(
+  async #callMiddleware(
     context: JobContext,
-    json: unknown,
-    execute: (payload: unknown) => Promise<unknown>,
-  ): Promise<unknown> {
-    let suspension: Suspended | JobRelease | undefined;
-    const callFrom = async (index: number, payload: unknown): Promise<Execution> => {
-      const middleware = this.#executeMiddleware[index];
-      if (middleware) {
-        const execution = await middleware(context, payload, (next) => callFrom(index + 1, next));
-        if (typeof execution?.suspended !== "boolean")
-          throw new TypeError("execute middleware must return the result of next");
-        return execution;
-      }
-      try {
-        return { suspended: false, result: await execute(payload) };
-      } catch (error) {
-        if (!(error instanceof Suspended || error instanceof JobRelease)) throw error;
-        suspension = error;
-        return { suspended: true, result: undefined };
-      }
-    };
-    const { result } = await callFrom(0, json);
-    if (suspension) throw suspension;
-    return result;
+    payload: unknown,
+    innermost: (payload: unknown) => Promise<Execution>,
+    index = 0,
+  ): Promise<Execution> {
+    const middleware = this.#executeMiddleware[index];
+    if (!middleware) return innermost(payload);
+    const execution = await middleware(context, payload, (next) =>
+      this.#callMiddleware(context, next, innermost, index + 1),
+    );
+    if (typeof execution?.suspended !== "boolean")
+      throw new TypeError("execute middleware must return the result of next");
+    return execution;
   }
 }
 

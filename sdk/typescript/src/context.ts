@@ -10,7 +10,15 @@
 //   after the job was suspended, it wakes the job and raises its `linger`: how long later attempts
 //   stay idle before they suspend.
 import { utf8Length } from "./bytes.js";
-import { CHILD_OPTIONS, type ChildOptions, type JobDefinition, newJob } from "./definition.js";
+import { type Codec, CodecError, applyCodec, applyCodecToAll } from "./codec.js";
+import {
+  CHILD_OPTIONS,
+  type ChildOptions,
+  type JobDefinition,
+  type SignalDefinition,
+  newJob,
+  toSignal,
+} from "./definition.js";
 import { InvalidRequest } from "./errors.js";
 import * as known from "./fields.js";
 import type { ActiveLease, Lease, StepId } from "./lease.js";
@@ -27,7 +35,14 @@ import {
 } from "./output.js";
 import { platform } from "./platform.js";
 import { toWire } from "./requests.js";
-import { type Jsonified, type Schema, decode, encode } from "./schema.js";
+import {
+  type Received,
+  type Schema,
+  type SchemaUnlessJson,
+  decode,
+  encode,
+  toJson,
+} from "./schema.js";
 import { type Duration, durationToWire, toMillis } from "./times.js";
 
 /** Keeps a request with many calls below the server's limit for a request body. */
@@ -42,11 +57,9 @@ const PENDING = Symbol("pending");
 /** Thrown by a call's operation if the attempt ended before the call. */
 const TOO_LATE = Symbol("too late");
 
-export interface WaitOptions<Payload, Parsed> {
+export interface WaitOptions {
   /** A duration, or the time at which to give up. Default: none. */
   timeout?: Duration | Date;
-  /** Validates the signal's payload. */
-  payload?: Schema<Payload, Parsed>;
 }
 
 /** `name` is the name of the step. Default: the name of the child's definition. */
@@ -66,25 +79,31 @@ export interface JobContext extends Omit<Lease, "sleep"> {
   /**
    * Calls `run` and stores its result, as JSON of up to 64 KiB. If `run` throws, or the worker dies
    * before the result is stored, a later attempt calls it again. Rejects with `StepFailed` once it
-   * has no attempts left. `retry` defaults to the job's policy.
+   * has no attempts left. `retry` defaults to the job's policy. A result that is not JSON, such as
+   * a `Date`, needs a `result` schema that restores it.
    */
-  step<Result, Parsed = Jsonified<Result>>(
+  step<Result, Parsed>(
     name: string,
     run: () => Result | PromiseLike<Result>,
-    options?: { result?: Schema<Result, Parsed>; retry?: Retry },
+    options: { result: Schema<Result, Parsed>; retry?: Retry },
   ): Promise<NoInfer<Parsed>>;
+  step<Result>(
+    name: string & SchemaUnlessJson<Result, "result">,
+    run: () => Result | PromiseLike<Result>,
+    options?: { retry?: Retry },
+  ): Promise<NoInfer<Received<Result>>>;
   /** Sleeps for a duration or until a time. The default `name` is `sleep`. */
   sleep(until: Duration | Date, options?: { name?: string }): Promise<void>;
-  /** Waits for the next signal with this name, which may have been sent earlier. */
-  wait<Payload = unknown, Parsed = Jsonified<Payload>>(
-    name: string,
-    options?: WaitOptions<Payload, Parsed> & { timeout?: undefined },
-  ): Promise<{ payload: NoInfer<Parsed> }>;
+  /** Waits for the next such signal, which may have been sent earlier. */
+  wait<Payload = unknown>(
+    signal: SignalDefinition<any, Payload> | string,
+    options?: { timeout?: undefined },
+  ): Promise<{ payload: NoInfer<Payload> }>;
   /** Resolves to `undefined` if the `timeout` comes first. */
-  wait<Payload = unknown, Parsed = Jsonified<Payload>>(
-    name: string,
-    options: WaitOptions<Payload, Parsed>,
-  ): Promise<{ payload: NoInfer<Parsed> } | undefined>;
+  wait<Payload = unknown>(
+    signal: SignalDefinition<any, Payload> | string,
+    options: WaitOptions,
+  ): Promise<{ payload: NoInfer<Payload> } | undefined>;
   /** Starts a child job once, and resolves to its result or rejects with `ChildFailed`. */
   call<Payload, Result>(
     job: JobDefinition<Payload, any, any, Result>,
@@ -150,7 +169,7 @@ export class ChildFailed extends StepFailed {
   }
 }
 
-/** Applies the enqueue middleware to jobs, and passes them on to `send`. */
+/** Applies the enqueue middleware and the codec to jobs, and passes them on to `send`. */
 export type Submit = <T>(jobs: NewJob[], send: (jobs: NewJob[]) => Promise<T>) => Promise<T>;
 
 export const permanentFailure = (message: string) => new JobFailure(message, { permanent: true });
@@ -168,10 +187,20 @@ function timeFields(time: Duration | Date | undefined, option: string): object {
   };
 }
 
-function decodeStep<T>(schema: Schema<unknown, T> | undefined, step: JobStep): T | Promise<T> {
-  return decode(schema, step.result, (problem) =>
-    permanentFailure(`the stored result of ${describe(step)} does not fit its schema: ${problem}`),
+/** `json` is the step's result, after the codec. */
+function decodeStep<T>(
+  schema: Schema<unknown, T> | undefined,
+  step: StepId,
+  json: unknown,
+): T | Promise<T> {
+  return decode(schema, json, (problem) =>
+    permanentFailure(`the stored result of ${describe(step)} does not fit its type: ${problem}`),
   );
+}
+
+interface StepOptions {
+  result?: Schema;
+  retry?: Retry;
 }
 
 /** The uses of one kind and name of step in this attempt. */
@@ -289,6 +318,7 @@ export class Attempt implements JobContext {
   readonly log: Lease["log"];
   readonly #lease: ActiveLease;
   readonly #submit: Submit;
+  readonly #codec: Codec | undefined;
   readonly #stored = new Map<string, JobStep>();
   readonly #numbering = new StepNumbering();
 
@@ -319,12 +349,14 @@ export class Attempt implements JobContext {
   #stepError: { error: unknown } | undefined;
 
   // The end of the attempt.
+  /** What the functions of steps have thrown. */
+  readonly #thrownBySteps = new Set<unknown>();
   #ending: "returned" | "threw" | "suspended" | undefined;
   #onNoActiveCalls: (() => void) | undefined;
   readonly #cleanUps: (() => unknown)[] = [];
   #hasStartedCleanUp = false;
 
-  constructor(lease: ActiveLease, steps: readonly JobStep[], submit: Submit) {
+  constructor(lease: ActiveLease, steps: readonly JobStep[], submit: Submit, codec?: Codec) {
     this.job = lease.job;
     this.token = lease.token;
     this.check = lease.check;
@@ -332,6 +364,7 @@ export class Attempt implements JobContext {
     this.log = lease.log;
     this.#lease = lease;
     this.#submit = submit;
+    this.#codec = codec;
     for (const step of steps) this.#stored.set(keyOf(step), step);
   }
 
@@ -348,16 +381,21 @@ export class Attempt implements JobContext {
   }
 
   // These are arrow functions so that a handler can destructure its context.
-  readonly step: JobContext["step"] = (name, run, options = {}) =>
+  readonly step = (name: string, run: () => unknown, options: StepOptions = {}): Promise<any> =>
     this.#startCall(async (failures) => {
       checkOptions(options, "result", { retry: known.Retry });
       const id = this.#nextId("run", name);
-      const thrown = this.#outcome(id) ? undefined : await this.#execute(id, run, options.retry);
+      const executed = this.#outcome(id) ? undefined : await this.#execute(id, run, options);
       const step = this.#outcome(id);
       if (!step) return PENDING;
-      if (step.state !== "failed") return decodeStep(options.result, step);
+      if (step.state !== "failed") {
+        const json = executed
+          ? executed.json
+          : await applyCodec(this.#codec, "decode", step.result);
+        return decodeStep(options.result, step, json);
+      }
       failures.push(id);
-      throw Object.assign(new StepFailed(step), thrown && { cause: thrown.error });
+      throw Object.assign(new StepFailed(step), executed && { cause: executed.error });
     });
 
   readonly sleep: JobContext["sleep"] = (until, options = {}) =>
@@ -368,12 +406,15 @@ export class Attempt implements JobContext {
         : PENDING;
     });
 
-  readonly wait = (name: string, options: WaitOptions<unknown, unknown> = {}): Promise<any> =>
+  readonly wait = (signal: SignalDefinition | string, options: WaitOptions = {}): Promise<any> =>
     this.#startCall(async () => {
-      const { timeout, payload } = checkOptions(options, "timeout", "payload");
+      const { timeout } = checkOptions(options, "timeout");
+      const { name, payload } = toSignal(signal);
       const step = await this.#sleepOrWait(this.#nextId("wait", name), timeout, "timeout");
       if (!step) return PENDING;
-      return step.state === "timed_out" ? undefined : { payload: await decodeStep(payload, step) };
+      if (step.state === "timed_out") return undefined;
+      const json = await applyCodec(this.#codec, "decode", step.result);
+      return { payload: await decodeStep(payload, step, json) };
     });
 
   readonly call: JobContext["call"] = (job, payload, options = {}) =>
@@ -426,8 +467,17 @@ export class Attempt implements JobContext {
         stepsToReopen[0]!,
         stepsToReopen.map((id) => JSON.stringify(id)),
       );
-    this.#throwUnlessComplete(thrown);
-    return result;
+    try {
+      this.#throwUnlessComplete(thrown);
+      return result;
+    } catch (error) {
+      // The lease logs the attempt's own error.
+      this.#thrownBySteps.delete(error);
+      if (error instanceof StepFailed) this.#thrownBySteps.delete(error.cause);
+      throw error;
+    } finally {
+      for (const error of this.#thrownBySteps) this.#lease.warn("step failed", error);
+    }
   }
 
   /** Throws the attempt's outcome, unless the job is complete. `thrown` is the handler's error. */
@@ -462,7 +512,7 @@ export class Attempt implements JobContext {
       try {
         await cleanUp();
       } catch (error) {
-        this.#lease.warn(error);
+        this.#lease.warn("deferred function failed", error);
       }
     }
   }
@@ -500,6 +550,8 @@ export class Attempt implements JobContext {
         // An interrupted step can fail with any error. The stop is then the attempt's outcome.
         if (this.stopped && !(error instanceof JobFailure || error instanceof JobRelease))
           this.#fatalError ??= error ?? this.signal.reason;
+        // A handler that fell back after an outage would take another path in its next attempt.
+        if (error instanceof CodecError) this.#fatalError ??= error;
         this.#failedCalls.push({ promise, error });
         this.#endCall(failures, () => {
           markSettled();
@@ -549,10 +601,8 @@ export class Attempt implements JobContext {
     const onIdle = () => {
       if (this.#activeCalls)
         return this.#lease.warn(
-          new Error(
-            "a step is still running; " +
-              "if it contains a sleep, wait or call, it never ends, so move that out",
-          ),
+          "a step is still running; " +
+            "if it contains a sleep, wait or call, it never ends, so move that out",
         );
       if (this.#deferredFailures.length) {
         this.#deferredFailures.shift()!();
@@ -591,6 +641,7 @@ export class Attempt implements JobContext {
       if (this.#ending === "suspended") this.#wake();
       else if (this.#ending === "returned") {
         this.#lease.warn(
+          "step skipped",
           new Error(
             `${describe({ kind, name, occurrence: 1 })} was reached after the handler had ` +
               "returned, and does not run; add the missing await",
@@ -624,12 +675,12 @@ export class Attempt implements JobContext {
     return step !== undefined && !step.error;
   }
 
-  /** Calls a step's function and records its outcome. Resolves to its error, if any. */
+  /** Calls a step's function and records its outcome. Resolves to its result or error. */
   async #execute(
     id: StepId,
     run: () => unknown,
-    retry: Retry | undefined,
-  ): Promise<{ error: unknown } | undefined> {
+    options: StepOptions,
+  ): Promise<{ json?: unknown; error?: unknown }> {
     const startedAt = performance.now();
     let value: unknown;
     let thrown: { error: unknown } | undefined;
@@ -642,26 +693,52 @@ export class Attempt implements JobContext {
       thrown = { error };
       this.log(`${describe(id)} failed: ${stackOf(error) ?? String(error)}`, { stderr: true });
     }
+    const elapsed = `${Math.round(performance.now() - startedAt)}ms`;
+    if (!thrown) return { json: await this.#storeResult(id, value, options.result, elapsed) };
+    const { error } = thrown;
+    this.#thrownBySteps.add(error);
+    await this.#recordRun(id, elapsed, () => stepFailure(error, options.retry));
+    if (!this.#outcome(id)) this.#stepError ??= thrown;
+    return thrown;
+  }
+
+  /**
+   * Resolves to the result as JSON. If only its schema rejects it, it is still stored, so that a
+   * retry with a corrected schema does not repeat the effect.
+   */
+  async #storeResult(
+    id: StepId,
+    value: unknown,
+    schema: Schema | undefined,
+    elapsed: string,
+  ): Promise<unknown> {
+    const reject = (problem: string) =>
+      permanentFailure(`invalid result of ${describe(id)}: ${problem}`);
+    let invalid: unknown;
+    const json = await encode(schema, value, reject).catch((error: unknown) => {
+      invalid = this.#fatalError ??= error;
+      return toJson(value, reject);
+    });
+    const stored = await this.#lease.retry(
+      "codec failed",
+      () => applyCodec(this.#codec, "encode", json),
+      () => true,
+    );
+    await this.#recordRun(id, elapsed, () => encodeField("result", stored, RESULT_BYTES_MAX));
+    if (invalid) throw invalid;
+    return json;
+  }
+
+  async #recordRun(id: StepId, elapsed: string, buildOutcome: () => object): Promise<void> {
     let outcome: object;
     try {
-      outcome = thrown
-        ? stepFailure(thrown.error, retry)
-        : encodeField("result", encode(undefined, value, permanentFailure), RESULT_BYTES_MAX);
+      outcome = buildOutcome();
     } catch (error) {
       throw (this.#fatalError ??= permanentFailure(
         `${describe(id)} cannot be stored: ${(error as Error).message}`,
       ));
     }
-    await this.#record(id, [
-      JSON.stringify({
-        ...id,
-        ...outcome,
-        elapsed: `${Math.round(performance.now() - startedAt)}ms`,
-      }),
-    ]);
-    if (!this.#outcome(id)) this.#stepError ??= thrown;
-    else if (thrown) this.#lease.warn(thrown.error);
-    return thrown;
+    await this.#record(id, [JSON.stringify({ ...id, ...outcome, elapsed })]);
   }
 
   #callStepFunction(id: StepId, run: () => unknown): unknown {
@@ -723,10 +800,22 @@ export class Attempt implements JobContext {
         );
       } else if (open.length) await record([]);
       if (calls.some(({ id }) => !this.#outcome(id))) return PENDING;
-      const resultOf = async ({ id }: { id: StepId }): Promise<PromiseSettledResult<unknown>> => {
-        const step = this.#outcome(id)!;
+      const steps = calls.map(({ id }) => this.#outcome(id)!);
+      const results = await applyCodecToAll(
+        this.#codec,
+        "decode",
+        steps.map(({ result }) => result),
+      );
+      const resultOf = async (
+        { id }: { id: StepId },
+        index: number,
+      ): Promise<PromiseSettledResult<unknown>> => {
+        const step = steps[index]!;
         if (step.state !== "failed")
-          return { status: "fulfilled", value: await decodeStep(definition.options.result, step) };
+          return {
+            status: "fulfilled",
+            value: await decodeStep(definition.options.result, step, results[index]),
+          };
         failures.push(id);
         return { status: "rejected", reason: new ChildFailed(step) };
       };
@@ -741,7 +830,7 @@ export class Attempt implements JobContext {
     } catch (error) {
       const isPermanent = error instanceof InvalidRequest;
       throw (this.#fatalError ??= isPermanent
-        ? permanentFailure(`${describe(id)} cannot be stored: ${error.detail}`)
+        ? permanentFailure(`${describe(id)} cannot be stored: ${error.message}`)
         : error);
     }
   }

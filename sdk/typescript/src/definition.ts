@@ -1,7 +1,13 @@
 import * as known from "./fields.js";
 import type { NewJob } from "./models.js";
 import { type OptionNames, checkOptions, pick } from "./options.js";
-import { type Jsonified, type Rejection, type Schema, encode } from "./schema.js";
+import {
+  type Received,
+  type Rejection,
+  type Schema,
+  type SchemaUnlessJson,
+  encode,
+} from "./schema.js";
 
 const SETTINGS = [
   "queue",
@@ -46,6 +52,11 @@ export interface JobOptions<Payload, Result, ParsedPayload, ParsedResult> extend
   /** Derives the job's unique key. A child job or a scheduled job has none. */
   key?: (payload: Payload) => string;
   concurrencyKey?: (payload: Payload) => string;
+  /**
+   * A job of the same queue that gets this job's payload if it finally fails or is cancelled. Its
+   * handler finds the reason in `ctx.job.failureOf`.
+   */
+  onFailure?: NoInfer<JobDefinition<Payload, any, any, any>>;
 }
 
 /**
@@ -56,8 +67,8 @@ export interface JobOptions<Payload, Result, ParsedPayload, ParsedResult> extend
 export interface JobDefinition<
   Payload = any,
   Result = any,
-  ParsedPayload = Jsonified<Payload>,
-  ParsedResult = Jsonified<Result>,
+  ParsedPayload = Received<Payload>,
+  ParsedResult = Received<Result>,
 > {
   /** The handler name. Jobs in the queue refer to it, so it must not change. */
   readonly name: string;
@@ -67,17 +78,27 @@ export interface JobDefinition<
 /**
  * Declares a job without its handler, so that a producer does not have to import the handler. The
  * types come from the type arguments, as in `defineJob<Invoice, string>("collect")`, or from the
- * `payload` and `result` schemas. Only a schema is checked at run time.
+ * `payload` and `result` schemas. Only a schema is checked at run time. A type that is not JSON,
+ * such as `Date`, needs a schema that restores it.
  */
+export function defineJob<Payload = void, Result = void>(
+  name: string & SchemaUnlessJson<Payload, "payload"> & SchemaUnlessJson<Result, "result">,
+): NoInfer<JobDefinition<Payload, Result>>;
 export function defineJob<
   Payload = void,
   Result = void,
-  ParsedPayload = Jsonified<Payload>,
-  ParsedResult = Jsonified<Result>,
+  ParsedPayload = Received<Payload>,
+  ParsedResult = Received<Result>,
 >(
   name: string,
-  options: JobOptions<Payload, Result, ParsedPayload, ParsedResult> = {},
-): NoInfer<JobDefinition<Payload, Result, ParsedPayload, ParsedResult>> {
+  options: JobOptions<Payload, Result, ParsedPayload, ParsedResult> &
+    SchemaUnlessJson<Payload, "payload"> &
+    SchemaUnlessJson<Result, "result">,
+): NoInfer<JobDefinition<Payload, Result, ParsedPayload, ParsedResult>>;
+export function defineJob(
+  name: string,
+  options: JobOptions<any, any, any, any> = {},
+): JobDefinition {
   checkOptions(
     options,
     pick(known.NewJob, DEFAULT_FIELDS),
@@ -85,14 +106,49 @@ export function defineJob<
     "result",
     "key",
     "concurrencyKey",
+    "onFailure",
   );
-  if (typeof name !== "string" || !name)
-    throw new TypeError("the first argument of defineJob must be the job's name");
-  for (const option of ["payload", "result"] as const) {
-    if (options[option] && !options[option]["~standard"])
-      throw new TypeError(`job "${name}": ${option} must be a Standard Schema validator`);
-  }
+  checkDefinition("job", name, { payload: options.payload, result: options.result });
+  const { onFailure, queue = "default" } = options;
+  if (onFailure && (!onFailure.options || (onFailure.options.queue ?? "default") !== queue))
+    throw new TypeError(`job "${name}": onFailure must be a job of the same queue, "${queue}"`);
   return { name, options };
+}
+
+/** What the sender of a signal and the job that waits for it agree on. */
+export interface SignalDefinition<Payload = any, Parsed = Received<Payload>> {
+  readonly name: string;
+  readonly payload: Schema<Payload, Parsed> | undefined;
+}
+
+/**
+ * Declares a signal for `JobContext.wait` and `JobHandle.signal`. The type of its payload comes
+ * from the type argument or from the `payload` schema, as in `defineJob`.
+ */
+export function defineSignal<Payload = void, Parsed = Received<Payload>>(
+  name: string,
+  options: { payload?: Schema<Payload, Parsed> } = {},
+): NoInfer<SignalDefinition<Payload, Parsed>> {
+  checkDefinition("signal", name, checkOptions(options, "payload"));
+  return { name, payload: options.payload };
+}
+
+/** A bare name stands for a signal with any JSON payload. */
+export function toSignal(signal: SignalDefinition | string): SignalDefinition {
+  return typeof signal === "object" ? signal : { name: signal, payload: undefined };
+}
+
+function checkDefinition(
+  kind: "job" | "signal",
+  name: string,
+  schemas: Record<string, Schema | undefined>,
+): void {
+  if (typeof name !== "string" || !name)
+    throw new TypeError(`the first argument must be the ${kind}'s name`);
+  for (const [option, schema] of Object.entries(schemas)) {
+    if (schema && !schema["~standard"])
+      throw new TypeError(`${kind} "${name}": ${option} must be a Standard Schema validator`);
+  }
 }
 
 /** Combines a definition with a caller's payload and options, which the caller has checked. */
@@ -103,13 +159,11 @@ export async function newJob(
   reject: Rejection,
 ): Promise<NewJob> {
   const defaults = definition.options;
-  const encoded = encode(defaults.payload, payload, (problem) =>
+  const encoded = await encode(defaults.payload, payload, (problem) =>
     reject(`invalid payload for job "${definition.name}": ${problem}`),
   );
-  const job: NewJob = {
-    handler: definition.name,
-    payload: defaults.payload ? await encoded : encoded,
-  };
+  const job: NewJob = { handler: definition.name, payload: encoded };
+  if (defaults.onFailure) job.failureHandler = defaults.onFailure.name;
   copyDefined(job, defaults, DEFAULT_FIELDS);
   copyDefined(job, options, Object.keys(options));
   if (defaults.labels && options.labels) job.labels = { ...defaults.labels, ...options.labels };

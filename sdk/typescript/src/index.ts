@@ -1,5 +1,6 @@
 export { App, EnqueueFailed, JobFailed, ResultTimeout } from "./app.js";
 export type {
+  AppOptions,
   AppWorkerOptions,
   Execution,
   JobHandle,
@@ -29,6 +30,7 @@ export type {
   Reschedule,
   RunCallOptions,
 } from "./client.js";
+export { type Codec, CodecError } from "./codec.js";
 export {
   type CallStepOptions,
   ChildFailed,
@@ -43,7 +45,9 @@ export {
   type JobDefinition,
   type JobOptions,
   type JobSettings,
+  type SignalDefinition,
   defineJob,
+  defineSignal,
 } from "./definition.js";
 export { type DeadLetterCopy, Delivery, type Fence, Rejected } from "./delivery.js";
 export {
@@ -62,6 +66,7 @@ export {
   Unreachable,
 } from "./errors.js";
 export type { Handler, Lease } from "./lease.js";
+export { type LogEntry, type Logger, consoleLogger } from "./log.js";
 export * from "./models.js";
 export { JobFailure, JobRelease, type StopReason, Stopped, Suspended } from "./output.js";
 export {
@@ -71,7 +76,7 @@ export {
   type ReceiverOptions,
   type ReceiverResponse,
 } from "./receiver.js";
-export type { Jsonified, Schema } from "./schema.js";
+export type { Received, Schema } from "./schema.js";
 export { type Claim, MemoryStore, type Store } from "./store.js";
 export { type Duration, type DurationLike, type Instant, toMillis } from "./times.js";
 export type { OpenTelemetry } from "./tracing.js";

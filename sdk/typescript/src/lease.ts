@@ -1,17 +1,16 @@
 import { type Boomerang, OPENTELEMETRY, SEND } from "./client.js";
 import { LimitReached, StaleLease, isRetryable } from "./errors.js";
-import type { Job, JobStep } from "./models.js";
+import type { LogEntry, Logger } from "./log.js";
+import type { Job, JobState, JobStep } from "./models.js";
 import type { components } from "./openapi.js";
 import { checkOptions } from "./options.js";
 import {
-  JobFailure,
   JobRelease,
   LogBuffer,
   PROGRESS_BYTES_MAX,
   type Report,
   type StopReason,
   Stopped,
-  Suspended,
   encodeField,
   failureReport,
   successReport,
@@ -79,7 +78,7 @@ export interface WorkerContext {
   client: Boomerang;
   handlers: Map<string, Handler>;
   heartbeatInterval: number;
-  onError: (error: unknown, job?: Job) => void;
+  log: Logger;
   /** Queues a lease's outcome for the worker's next report request. */
   report: (report: PendingReport) => void;
   /** Queues a request to record steps. */
@@ -138,6 +137,8 @@ export class ActiveLease implements Lease {
   /** Set by `wake`: the fields of a `suspend` request that make the job due again at once. */
   #wakeup: object | undefined;
   #isReported = false;
+  /** Why the attempt failed. `close` logs it, because only the server knows whether it is final. */
+  #failure: { error: unknown } | undefined;
   /** Whether the handler has returned or thrown. */
   #finished = false;
   #closed = false;
@@ -201,33 +202,38 @@ export class ActiveLease implements Lease {
     this.supervise().notifyAll();
   };
 
-  /**
-   * Records encoded steps, and resolves to their stored states. Transient failures are retried for
-   * one lease duration, unless the handler should stop.
-   */
+  /** Records encoded steps, and resolves to their stored states. */
   async recordSteps(steps: string[]): Promise<JobStep[]> {
     const json =
       `{"job_id":${JSON.stringify(this.job.id)},"token":${JSON.stringify(this.token)},` +
       `"steps":[${steps.join(",")}]}`;
+    const response = await this.retry(
+      "request failed",
+      () =>
+        new Promise<Wire["StepsRecorded"]>((resolve, reject) =>
+          this.#context.record({ json, resolve, reject }),
+        ),
+      (error) => isRetryable(error) && !(error instanceof LimitReached),
+    );
+    if (response.cancel) this.#cancel();
+    return response.steps.map(parseJobStep);
+  }
+
+  /** Retries transient failures for one lease duration, unless the handler should stop. */
+  async retry<T>(
+    warning: string,
+    operation: () => Promise<T>,
+    isTransient: (error: unknown) => boolean,
+  ): Promise<T> {
     const deadline = performance.now() + this.#durationMs;
     for (let failures = 1; ; failures++) {
       try {
-        const response = await new Promise<Wire["StepsRecorded"]>((resolve, reject) =>
-          this.#context.record({ json, resolve, reject }),
-        );
-        if (response.cancel) this.#cancel();
-        return response.steps.map(parseJobStep);
+        return await operation();
       } catch (error) {
         if (error instanceof StaleLease) this.#markStale();
         this.check();
-        if (
-          !isRetryable(error) ||
-          error instanceof LimitReached ||
-          this.#closed ||
-          performance.now() > deadline
-        )
-          throw error;
-        this.warn(error);
+        if (!isTransient(error) || this.#closed || performance.now() > deadline) throw error;
+        this.warn(warning, error);
         await this.#backOff(failures);
       }
     }
@@ -238,12 +244,12 @@ export class ActiveLease implements Lease {
     this.#wakeup = { linger: `${Math.ceil(lingerMs)}ms` };
     if (this.#isReported)
       this.#send("suspend", this.#wakeup).catch(
-        (error) => error instanceof StaleLease || this.warn(error),
+        (error) => error instanceof StaleLease || this.warn("request failed", error),
       );
   }
 
-  warn(error: unknown): void {
-    this.#context.onError(error, this.job);
+  warn(message: string, error?: unknown): void {
+    this.#logEntry("warning", message, error);
   }
 
   stop(reason: StopReason): void {
@@ -252,8 +258,19 @@ export class ActiveLease implements Lease {
     this.#monitor?.notifyAll();
   }
 
-  /** Stops all further requests for this lease: heartbeats, logs and the outcome report. */
-  close(): void {
+  /**
+   * Stops all further requests for this lease: heartbeats, logs and the outcome report. `state` is
+   * the job's state after that report, if the server has accepted it.
+   */
+  close(state?: JobState): void {
+    if (this.#failure && !this.#closed) {
+      const { error } = this.#failure;
+      if (state === "failed")
+        this.#logEntry("error", "attempt failed; the failure is final", error);
+      else if (state === "cancelled") this.#logEntry("info", "job cancelled", error);
+      else if (state) this.warn("attempt failed; the job will be retried", error);
+      else this.warn("attempt failed; the server has not confirmed the report", error);
+    }
     this.#closed = true;
     this.#monitor?.notifyAll();
   }
@@ -278,11 +295,7 @@ export class ActiveLease implements Lease {
       report = successReport(await this.#callHandler());
     } catch (error) {
       report = failureReport(error, this.stopped);
-      if (
-        !this.stopped &&
-        !(error instanceof JobFailure || error instanceof JobRelease || error instanceof Suspended)
-      )
-        this.warn(error);
+      if (report.outcome === "fail") this.#failure = { error };
     }
     this.#finished = true;
     if (this.#monitor) {
@@ -316,12 +329,12 @@ export class ActiveLease implements Lease {
 
   /**
    * Waits before a failed request is sent again. Resolves to false if it must not be: transient
-   * failures are retried for as long as the lease lasts, and others are passed to `onError`.
+   * failures are retried for as long as the lease lasts, and others are logged.
    */
   async awaitRetry(error: unknown, failures: number): Promise<boolean> {
     if (error instanceof StaleLease) this.#markStale();
     if (!this.remainingMs || !isRetryable(error)) {
-      this.warn(error);
+      this.warn("request failed", error);
       return false;
     }
     await this.#backOff(failures);
@@ -352,6 +365,14 @@ export class ActiveLease implements Lease {
     this.stop("lease_lost");
   }
 
+  #logEntry(level: LogEntry["level"], message: string, error: unknown): void {
+    const { job, stopped } = this;
+    const { id, queue, handler, attempt } = job;
+    const correlationId = job.correlationId === id ? undefined : job.correlationId;
+    const fields = { job: id, queue, handler, attempt, correlationId, stopped };
+    this.#context.log({ level, message, fields, job, error });
+  }
+
   #callHandler(): unknown {
     this.check();
     const name = this.job.handler ?? "";
@@ -380,11 +401,9 @@ export class ActiveLease implements Lease {
       performance.now() + this.#context.heartbeatInterval,
     );
     if (hasEnded) return;
-    const advice =
-      "its slot takes no other job until it returns; " +
-      "make it honor the abort signal, or restart the worker";
     this.warn(
-      new Error(`the handler is stuck: it was told to stop (${this.stopped}), and ${advice}`),
+      "the handler is stuck: it was told to stop, and its slot takes no other job until it " +
+        "returns; make it honor the abort signal, or restart the worker",
     );
   }
 
@@ -423,7 +442,7 @@ export class ActiveLease implements Lease {
       return true;
     } catch (error) {
       if (error instanceof StaleLease) return true;
-      this.warn(error);
+      this.warn("request failed", error);
       return false;
     }
   }

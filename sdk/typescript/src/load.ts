@@ -1,4 +1,5 @@
 // Measures the machine's CPU and memory use.
+import type { Logger } from "./log.js";
 import { platform } from "./platform.js";
 
 /** Minimum time between measurements. CPU use is the average since the previous one. */
@@ -15,7 +16,10 @@ export class LoadMeter {
   #totalTicks = 0;
   #idleTicks = 0;
 
-  constructor(private readonly percentMax: number) {}
+  constructor(
+    private readonly percentMax: number,
+    private readonly log: Logger,
+  ) {}
 
   /** Returns a recent measurement, or `undefined` if the system provides none. */
   read(): MachineLoad | undefined {
@@ -46,9 +50,11 @@ export class LoadMeter {
     const isOverloaded = Math.max(cpuPercent, memoryPercent) > this.percentMax;
     if (isOverloaded !== (this.#load?.isOverloaded ?? false)) {
       const change = isOverloaded ? "overloaded; pausing" : "recovered; resuming";
-      console.warn(
-        `machine ${change} jobs with resources (CPU ${cpuPercent}%, memory ${memoryPercent}%)`,
-      );
+      this.log({
+        level: isOverloaded ? "warning" : "info",
+        message: `machine ${change} jobs with resources`,
+        fields: { cpuPercent, memoryPercent },
+      });
     }
     const cores = stat.split("\ncpu").length - 1;
     return {

@@ -23,7 +23,7 @@ export type StopReason = "cancelled" | "timeout" | "lease_lost" | "shutdown";
 /** The outcome of an attempt, and the fields that describe it. */
 export interface Report {
   outcome: "complete" | "fail" | "release" | "suspend";
-  fields?: object;
+  fields?: Record<string, unknown>;
 }
 
 /** Thrown when the handler should stop. Handlers should let it propagate. */
@@ -89,7 +89,11 @@ const wellFormed = (text: string) => new TextDecoder().decode(encode(text));
  * Returns a copy of `value` as the JSON field `name`, or as `<name>_base64` for bytes. Throws if
  * the value exceeds `bytesMax`, because the server would reject the whole request.
  */
-export function encodeField(name: string, value: unknown, bytesMax: number): object {
+export function encodeField(
+  name: string,
+  value: unknown,
+  bytesMax: number,
+): Record<string, unknown> {
   const data = bytesOf(value) ?? JSON.stringify(value ?? null);
   // A string with few characters cannot exceed the limit, whatever their encoded size.
   const length =

@@ -18,6 +18,9 @@ export const platform: {
   /** Reads a file in `/proc`. Returns `undefined` if that fails. */
   readProc?: (name: string) => string | undefined;
   environment?: Record<string, string | undefined>;
+  process?: { host: string; pid: number };
+  /** Like `console.info`, but leaves standard output to the application. */
+  writeInfo?: (...args: unknown[]) => void;
   /** An `AsyncLocalStorage`. */
   scope?: {
     run<T>(scope: HandlerScope | undefined, run: () => T): T;

@@ -1,5 +1,5 @@
-// Payloads and results travel as JSON. This module types and validates what arrives.
-import { bytesOf } from "./requests.js";
+// Payloads and results travel as JSON. This module validates them, and rejects a value that would
+// not arrive as it was sent.
 
 /**
  * A validator that implements [Standard Schema](https://standardschema.dev), such as one from Zod,
@@ -20,47 +20,31 @@ interface Issue {
   readonly path?: readonly (PropertyKey | { readonly key: PropertyKey })[] | undefined;
 }
 
-/** What `JSON.stringify` omits from an object, and replaces with `null` elsewhere. */
-type Omitted = undefined | void | symbol | Function;
+/** The type in which a `T` arrives: `void` and `undefined` become `null`. */
+export type Received<T> = unknown extends T ? T : T extends void ? null : T;
 
-/** The type of a `T` after it has been stored as JSON: a `Date` is a string, `void` is `null`. */
-export type Jsonified<T> = unknown extends T
+/** Replaces with `never` each part of `T` that JSON cannot hold, such as a method of a `Date`. */
+type Json<T> = unknown extends T
   ? T
-  : T extends string | number | boolean | null
+  : T extends string | number | boolean | null | void
     ? T
-    : T extends { toJSON(): infer Converted }
-      ? Jsonified<Converted>
-      : T extends Omitted
-        ? null
-        : T extends bigint
-          ? never
-          : JsonifiedObject<T>;
+    : T extends bigint | symbol | Function
+      ? never
+      : T extends readonly (infer Item)[]
+        ? readonly Json<Exclude<Item, void>>[]
+        : { [Name in keyof T]: Json<T[Name]> };
 
-type JsonifiedObject<T> = T extends readonly (infer Item)[]
-  ? // Mapping a list, unlike a tuple, would expand a recursive type without end.
-    Item[] extends T
-    ? Jsonified<Item>[]
-    : { [Index in keyof T]: Jsonified<T[Index]> }
-  : T extends ReadonlyMap<unknown, unknown> | ReadonlySet<unknown> | RegExp | ArrayBuffer
-    ? Record<never, never>
-    : T extends ArrayBufferView
-      ? Record<string, number>
-      : {
-          [
-            Name in keyof T as Name extends symbol
-              ? never
-              : T[Name] extends Function
-                ? KeepAny<T[Name], Name>
-                : Name
-          ]: JsonifiedProperty<T[Name]>;
-        };
-
-/** `any` extends `Function` too, but a property of that type is not a method, and stays. */
-type KeepAny<T, Name> = unknown extends T ? Name : never;
-type JsonifiedProperty<T> = unknown extends T ? T : T extends Omitted ? undefined : Jsonified<T>;
+/** Requires the schema `Option` in an options object, unless `T` is JSON. */
+export type SchemaUnlessJson<T, Option extends string> = NoInfer<
+  [T] extends [Json<T>] ? unknown : Record<Option, Schema<any, any>>
+>;
 
 /** Creates the error for a value that is not valid, from a description of the problem. */
 export type Rejection = (problem: string) => Error;
+
+type Path = PropertyKey[];
+
+const UNSAFE_NUMBER = "a number beyond 2^53 can lose digits in JavaScript; send it as a string";
 
 /** Returns the schema's output for a JSON value. An absent value counts as `null`. */
 export function decode<Output>(
@@ -68,6 +52,9 @@ export function decode<Output>(
   json: unknown,
   reject: Rejection,
 ): Output | Promise<Output> {
+  // `JSON.parse` has already rounded such a number, so it is unknown which one was sent.
+  const path = findUnsafeNumber(json);
+  if (path) throw reject(describe({ message: UNSAFE_NUMBER, path }));
   if (!schema) return (json ?? null) as Output;
   const unwrap = (validated: Validated<Output>) => {
     if (validated.issues) throw reject(validated.issues.map(describe).join("; "));
@@ -77,18 +64,136 @@ export function decode<Output>(
   return validated instanceof Promise ? validated.then(unwrap) : unwrap(validated);
 }
 
-/** Returns the value to send, after checking that its receiver will be able to decode it. */
-export function encode(schema: Schema | undefined, value: unknown, reject: Rejection): unknown {
-  // The client would send bytes as bytes, which `Jsonified` does not promise.
-  if (!schema && !bytesOf(value)) return value;
-  let json: unknown;
+/** Returns a copy of `value`, which must be JSON or `undefined`. */
+export function toJson(value: unknown, reject: Rejection): unknown {
+  if (value === undefined) return value;
+  const json: unknown = JSON.parse(stringify(value, reject));
+  compare(value, json, [], reject, () => {});
+  return json;
+}
+
+/**
+ * Returns the JSON to send, after checking what its receiver will get. The schema must restore each
+ * part that is not JSON, and must not ignore a field. It may add defaults and transform the rest.
+ */
+export async function encode(
+  schema: Schema | undefined,
+  value: unknown,
+  reject: Rejection,
+): Promise<unknown> {
+  if (!schema) return toJson(value, reject);
+  const text = stringify(value, reject);
+  const received = await decode(schema, JSON.parse(text), reject);
+  const missing: Path[] = [];
+  if (value !== undefined) compare(value, received, [], reject, (path) => missing.push(path));
+  const ignored = missing.length ? await findUnread(schema, JSON.parse(text), missing) : undefined;
+  if (!ignored) return JSON.parse(text);
+  const message = "the schema would drop this field; declare it or remove it";
+  throw reject(describe({ message, path: ignored }));
+}
+
+/** A `bigint` becomes a string, which a schema can convert back. */
+function stringify(value: unknown, reject: Rejection): string {
   try {
-    json = JSON.parse(JSON.stringify(value) ?? "null");
+    return JSON.stringify(value) ?? "null";
+  } catch {
+    // A replacer is slow, so most values do without it.
+  }
+  try {
+    return JSON.stringify(value, (_, part) => (typeof part === "bigint" ? String(part) : part));
   } catch (error) {
     throw reject((error as Error).message);
   }
-  const decoded = decode(schema, json, reject);
-  return decoded instanceof Promise ? decoded.then(() => json) : json;
+}
+
+/**
+ * Throws if a part of `sent` is not JSON and differs in `received`. Calls `onMissing` for each
+ * field that `received` lacks. An `undefined` field counts as absent.
+ */
+function compare(
+  sent: any,
+  received: any,
+  path: Path,
+  reject: Rejection,
+  onMissing: (path: Path) => void,
+): void {
+  const fail = (message: string) => reject(describe({ message, path }));
+  const type = typeOf(sent);
+  if (type === "string") {
+    if (/\p{Surrogate}/u.test(sent)) throw fail("the string has an unpaired surrogate");
+  } else if (type === "number") {
+    if (Math.abs(sent) > Number.MAX_SAFE_INTEGER) throw fail(UNSAFE_NUMBER);
+  } else if (type === "object" || type === "array") {
+    const keys = keysOf(sent);
+    // Holes in an array have no keys. After its items come its properties, which JSON drops.
+    const names = type === "array" ? [...sent.keys(), ...keys.slice(sent.length)] : keys;
+    for (const name of names) {
+      if (sent[name] === undefined && typeof name !== "number") continue;
+      path.push(name);
+      if (typeof name !== (type === "array" ? "number" : "string"))
+        throw fail("JSON has no such property");
+      if (/\p{Surrogate}/u.test(name as string)) throw fail("the name has an unpaired surrogate");
+      if (type === "object" && typeOf(received) === type && !Object.hasOwn(received, name))
+        onMissing([...path]);
+      compare(sent[name], received?.[name], path, reject, onMissing);
+      path.pop();
+    }
+  } else if (type !== "boolean" && type !== "null" && !isEqual(sent, received)) {
+    throw fail(`${type} is not a JSON value; convert it, or declare a schema that restores it`);
+  }
+}
+
+/** Names a value's type, or its class. `NaN` and the infinities are types of their own. */
+function typeOf(value: unknown): string {
+  if (value === null || (typeof value === "number" && !Number.isFinite(value)))
+    return String(value);
+  if (typeof value !== "object") return typeof value;
+  const prototype = Object.getPrototypeOf(value);
+  // These checks also work for the values of another realm, such as those of a Jest test.
+  if (Array.isArray(prototype) && Array.isArray(value)) return "array";
+  if (!prototype || (!Object.getPrototypeOf(prototype) && Object.hasOwn(prototype, "valueOf")))
+    return "object";
+  return `an instance of ${prototype.constructor?.name || "a class"}`;
+}
+
+function keysOf(value: object): PropertyKey[] {
+  const isEnumerable = (name: symbol) => Object.prototype.propertyIsEnumerable.call(value, name);
+  return [...Object.keys(value), ...Object.getOwnPropertySymbols(value).filter(isEnumerable)];
+}
+
+/** Compares classes, properties, and the contents that `toJSON` or an iterator reveals. */
+function isEqual(a: any, b: any): boolean {
+  if (typeOf(a) !== typeOf(b)) return false;
+  if (typeof a !== "object" || a === null) return a === b || Object.is(a, b);
+  const contents = (value: any) =>
+    value.toJSON?.() ?? (Symbol.iterator in value && !Array.isArray(value) ? [...value] : null);
+  return (
+    [...keysOf(a), ...keysOf(b)].every((name) => isEqual(a[name], b[name])) &&
+    isEqual(contents(a), contents(b))
+  );
+}
+
+/** Returns the first field that the schema does not read. One that it renames is read. */
+async function findUnread(schema: Schema, json: any, paths: Path[]): Promise<Path | undefined> {
+  const unread = new Set(paths);
+  for (const path of paths) {
+    const holder = path.slice(0, -1).reduce((value, name) => value[name], json);
+    const value: unknown = holder[path.at(-1)!];
+    const get = () => (unread.delete(path), value);
+    Object.defineProperty(holder, path.at(-1)!, { get, set() {}, enumerable: true });
+  }
+  await schema["~standard"].validate(json);
+  return [...unread][0];
+}
+
+function findUnsafeNumber(json: any): Path | undefined {
+  if (typeof json === "number") return Math.abs(json) > Number.MAX_SAFE_INTEGER ? [] : undefined;
+  if (typeof json !== "object" || ArrayBuffer.isView(json)) return undefined;
+  for (const name in json) {
+    const path = findUnsafeNumber(json[name]);
+    if (path) return [name, ...path];
+  }
+  return undefined;
 }
 
 function describe({ message, path = [] }: Issue): string {

@@ -4,8 +4,9 @@
 // The request that reports a finished job also claims its replacement, so the worker polls only
 // when the queues could not fill every slot.
 import { Batcher, jsonArray } from "./batcher.js";
-import { randomKey, utf8Length } from "./bytes.js";
+import { randomKey, utf8Length, webCrypto } from "./bytes.js";
 import { type Boomerang, NODES, SEND } from "./client.js";
+import { CodecError } from "./codec.js";
 import {
   BoomerangError,
   Conflict,
@@ -26,7 +27,8 @@ import {
   type WorkerContext,
 } from "./lease.js";
 import { LoadMeter } from "./load.js";
-import type { Job, Resources } from "./models.js";
+import { type Logger, consoleLogger } from "./log.js";
+import type { JobState, Resources } from "./models.js";
 import type { Node } from "./nodes.js";
 import type { components } from "./openapi.js";
 import { checkOptions } from "./options.js";
@@ -40,6 +42,7 @@ type Wire = components["schemas"];
 
 /** The server's limit for the jobs that one request claims, and for those that it reports. */
 const JOBS_PER_REQUEST = 256;
+const ID_CHARS_MAX = 128;
 /** The server's limit on the names of a worker's handlers, each with 8 bytes of overhead. */
 const HANDLERS_BYTES_MAX = 16 << 10;
 /**
@@ -77,7 +80,7 @@ export interface WorkerOptions {
   queues?: string | readonly string[];
   /** Maximum number of jobs that run concurrently. Default: 1. */
   concurrency?: number;
-  /** Worker ID, which must be unique. Default: a random ID. */
+  /** A unique worker ID. Default: `HOST-PID-RANDOM`, or `js-RANDOM` outside Node.js. */
   id?: string;
   /** Total resources available to the worker's jobs, and the worker's labels. */
   capacity?: Resources;
@@ -101,10 +104,10 @@ export interface WorkerOptions {
    */
   pollWait?: Duration;
   /**
-   * Called with handler errors and failed requests, and for a handler that still runs one
-   * `heartbeatInterval` after it was told to stop. Must not throw. Default: `console.warn`.
+   * Receives the worker's start and stop, each failed attempt, and warnings such as a failed
+   * request or a stuck handler. Must not throw. Default: `consoleLogger`.
    */
-  onError?: (error: unknown, job?: Job) => void;
+  logger?: Logger;
 }
 
 export const WORKER_OPTIONS = {
@@ -117,7 +120,7 @@ export const WORKER_OPTIONS = {
   host: true,
   heartbeatInterval: true,
   pollWait: true,
-  onError: true,
+  logger: true,
 } as const;
 
 /** Leases jobs from queues and runs a handler for each. */
@@ -148,6 +151,7 @@ export class Worker {
   #started = false;
   #registered = false;
   #stopping = false;
+  #stopReason: "requested" | "drained" | "error" | undefined;
   #ended = false;
   /** When the shutdown grace period ends, as a `performance.now()` value. */
   #graceDeadline = Infinity;
@@ -167,23 +171,18 @@ export class Worker {
       loadMax = 90,
       version,
       host,
+      logger = consoleLogger,
     } = options;
     const heartbeatInterval = toMillis(options.heartbeatInterval ?? "10s", "heartbeatInterval");
-    const warn = (error: unknown, job?: Job) => {
-      const subject = job ? `job ${job.id} (${job.correlationId})` : `worker ${this.id}`;
-      console.warn("%s:", subject, error instanceof BoomerangError ? error.detail : error);
-    };
-    const { onError = warn } = options;
-    this.id = options.id ?? `js-${Math.random().toString(36).slice(2)}`;
+    // Outside the scope of any handler, so that the output does not reach another job's log.
+    const log: Logger = (entry) =>
+      platform.scope ? platform.scope.run(undefined, () => logger(entry)) : logger(entry);
+    this.id = options.id ?? defaultId();
     this.#context = {
       client,
       handlers: new Map(Object.entries(handlers)),
       heartbeatInterval,
-      // Outside the scope of any handler, so that the output does not reach another job's log.
-      onError: (error, job) =>
-        platform.scope
-          ? platform.scope.run(undefined, () => onError(error, job))
-          : onError(error, job),
+      log,
       report: (report) => this.#reports.add(report),
       record: (request) => this.#steps.add(request),
     };
@@ -191,7 +190,10 @@ export class Worker {
     this.#concurrency = slots;
     this.#capacity = capacity;
     this.#pollWait = toMillis(options.pollWait ?? "1s", "pollWait");
-    this.#loadMeter = new LoadMeter(capacity.cpuMillis || capacity.memoryBytes ? loadMax : 100);
+    this.#loadMeter = new LoadMeter(
+      capacity.cpuMillis || capacity.memoryBytes ? loadMax : 100,
+      log,
+    );
     const names = Object.keys(handlers);
     const namesFit =
       names.reduce((bytes, name) => bytes + utf8Length(name) + 8, 0) <= HANDLERS_BYTES_MAX;
@@ -221,6 +223,16 @@ export class Worker {
     if (this.#started)
       throw new Error("run() was already called on this worker; create a new Worker");
     this.#started = true;
+    this.#context.log({
+      level: "info",
+      message: "worker started",
+      fields: {
+        id: this.id,
+        queues: this.#queues.join(),
+        handlers: [...this.#context.handlers.keys()].join(),
+        concurrency: this.#concurrency,
+      },
+    });
     const heartbeats = this.#repeat(
       () => this.#heartbeat(),
       () => this.#ended,
@@ -245,7 +257,9 @@ export class Worker {
     this.#supervisionAlarm.clear();
     this.#monitor.notifyAll();
     await heartbeats;
-    if (this.#registered) await this.#send("POST", "/leave").catch(this.#context.onError);
+    if (this.#registered) await this.#send("POST", "/leave").catch(this.#warn);
+    const fields = { id: this.id, reason: this.#stopReason };
+    this.#context.log({ level: "info", message: "worker stopped", fields, error: this.#error });
     if (this.#error) throw this.#error;
   }
 
@@ -255,6 +269,7 @@ export class Worker {
    */
   stop(grace: Duration = "20s"): void {
     this.#stopAt(performance.now() + toMillis(grace, "grace"));
+    this.#stopReason ??= "requested";
   }
 
   async [REGISTERED](): Promise<void> {
@@ -283,13 +298,15 @@ export class Worker {
       } catch (error) {
         let delay = backoff(++failures);
         const mayRetry =
-          error instanceof BoomerangError &&
-          !(isFatal(error) && this.#context.client[NODES].isConfirmed(error, rejectedBy));
+          error instanceof CodecError ||
+          (error instanceof BoomerangError &&
+            !(isFatal(error) && this.#context.client[NODES].isConfirmed(error, rejectedBy)));
         if (mayRetry) {
-          delay = Math.max(delay, error.retryAfterMs ?? 0);
-          this.#context.onError(error);
+          if (error instanceof BoomerangError) delay = Math.max(delay, error.retryAfterMs ?? 0);
+          this.#warn(error);
         } else {
           this.#error ??= error;
+          this.#stopReason ??= "error";
           this.stop();
         }
         await this.#monitor.until(isDone, performance.now() + delay);
@@ -320,7 +337,10 @@ export class Worker {
     this.#registered = true;
     this.#monitor.notifyAll();
     // A drain without `terminate` needs no action: polls return no jobs while it lasts.
-    if (response.terminate) this.#stopAt(Infinity);
+    if (response.terminate) {
+      this.#stopReason ??= "drained";
+      this.#stopAt(Infinity);
+    }
     await this.#monitor.until(() => this.#ended, sentAt + this.#context.heartbeatInterval);
   }
 
@@ -369,7 +389,7 @@ export class Worker {
       response.results.forEach((result, index) => {
         if ("problem" in result)
           void this.#retryReport(reports[index]!, errorFromProblem(result.problem));
-        else this.#remove(leases[index]!);
+        else this.#remove(leases[index]!, result.state);
       });
       this.#startJobs(response.leases, sentAt);
     } catch (error) {
@@ -391,7 +411,7 @@ export class Worker {
     request: RequestOptions,
     hasClaim = true,
   ): Promise<{ response: T; sentAt: number }> {
-    const { client, heartbeatInterval, onError } = this.#context;
+    const { client, heartbeatInterval } = this.#context;
     const claim = (request.claim = hasClaim ? { id: randomKey(), isRepeat: false } : undefined);
     const dueAt = performance.now() + (request.wait ?? 0);
     const rejectedBy: Node[] = [];
@@ -409,7 +429,7 @@ export class Worker {
         if (!claim?.isRepeat || performance.now() > dueAt + limit) throw error;
         if (!isRetryable(error) && client[NODES].isConfirmed(error as Error, rejectedBy))
           throw error;
-        if (failures === 1) onError(error);
+        if (failures === 1) this.#warn(error);
         await sleep(Math.min(backoff(failures), REPEAT_CLAIM_DELAY_MAX_MS), undefined);
       }
     }
@@ -492,7 +512,7 @@ export class Worker {
       lease.run().catch((error: unknown) => {
         this.#remove(lease);
         this.#notifyWaiters();
-        this.#context.onError(error, lease.job);
+        lease.warn("could not run the job", error);
       });
       this.#supervisionAlarm.setBy(lease.superviseAt);
     }
@@ -509,16 +529,21 @@ export class Worker {
     this.#supervisionAlarm.setBy(next);
   }
 
-  #remove(lease: ActiveLease): void {
-    lease.close();
+  readonly #warn = (error: unknown): void =>
+    this.#context.log({
+      level: "warning",
+      message: "request failed",
+      fields: { id: this.id },
+      error,
+    });
+
+  #remove(lease: ActiveLease, state?: JobState): void {
+    lease.close(state);
     this.#leases.delete(lease);
   }
 
   #abandon(lease: ActiveLease): void {
-    this.#context.onError(
-      new Error("could not release the job before shutdown; its lease will expire"),
-      lease.job,
-    );
+    lease.warn("could not release the job before shutdown; its lease will expire");
     this.#remove(lease);
   }
 
@@ -531,6 +556,16 @@ export class Worker {
     const path = pathTo("workers", this.id) + pathSuffix;
     return this.#context.client[SEND](method, path, { ...REQUEST, body: body && toWire(body) });
   }
+}
+
+function defaultId(): string {
+  const bytes = webCrypto().getRandomValues(new Uint8Array(3));
+  const random = Array.from(bytes, (byte) => byte.toString(16).padStart(2, "0")).join("");
+  if (!platform.process) return `js-${random}`;
+  const suffix = `-${platform.process.pid}-${random}`;
+  // An ID has only these characters, and cannot start with punctuation.
+  const host = platform.process.host.replace(/[^\w.:@-]/g, "-").replace(/^\W+/, "") || "js";
+  return host.slice(0, ID_CHARS_MAX - suffix.length) + suffix;
 }
 
 function isFatal(error: BoomerangError): boolean {

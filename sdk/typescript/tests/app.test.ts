@@ -2,74 +2,24 @@
 // that all SDKs share.
 import assert from "node:assert/strict";
 import { once } from "node:events";
-import { type TestContext, after, test } from "node:test";
+import { test } from "node:test";
 import { setImmediate as nextTurn } from "node:timers/promises";
 
 import { z } from "zod";
 
 import {
   App,
-  type AppWorkerOptions,
-  Boomerang,
   EnqueueFailed,
   InvalidRequest,
   type JobContext,
   JobFailed,
   ResultTimeout,
-  type Worker,
   defineJob,
 } from "../src/node/index.js";
 import { startTestNode } from "../src/node/testing.js";
 import { platform } from "../src/platform.js";
-import { REGISTERED } from "../src/worker.js";
-import { CLIENT_OPTIONS, eventually } from "./servers.js";
-
-const node = await startTestNode({ replay: false });
-after(node.stop);
-let queues = 0;
-
-/** Creates an app with its own queue. `intercept` can replace the response to a request. */
-function setUp(
-  t: TestContext,
-  intercept = (_path: string, _body: any, send: () => Promise<Response>) => send(),
-) {
-  const queue = `queue-${++queues}`;
-  const interceptor: typeof fetch = (url, request) =>
-    intercept(new URL(String(url)).pathname, JSON.parse(String(request?.body ?? null)), () =>
-      fetch(url, request),
-    );
-  const app = new App(new Boomerang({ url: node.url, fetch: interceptor, ...CLIENT_OPTIONS }));
-  const warnings: string[] = [];
-  const start = async (options: AppWorkerOptions = {}): Promise<Worker> => {
-    const worker = app.worker({
-      concurrency: 4,
-      pollWait: "50ms",
-      onError: (error) => warnings.push(String(error)),
-      ...options,
-    });
-    const ended = worker.run();
-    t.after(() => (worker.stop("0s"), ended));
-    await worker[REGISTERED]();
-    return worker;
-  };
-  /** Starts a worker and one job with this handler. */
-  const run = async (handler: (context: JobContext) => unknown, options?: AppWorkerOptions) => {
-    const main = defineJob<null, unknown>("main", {
-      queue,
-      retry: { attempts: 2, interval: "1ms" },
-    });
-    app.job(main, handler);
-    await start(options);
-    return app.enqueue(main, null);
-  };
-  return { app, queue, warnings, start, run };
-}
-
-const failsAtOnce = (pattern: RegExp) => (error: JobFailed) => {
-  assert.match(error.message, pattern);
-  assert.equal(error.job.attempt, 1, "the failure is permanent");
-  return true;
-};
+import { failsAtOnce, node, setUp } from "./apps.js";
+import { eventually } from "./servers.js";
 
 test("schemas validate and convert payloads and results", async (t) => {
   const { app, queue, start } = setUp(t);
@@ -102,39 +52,6 @@ test("schemas validate and convert payloads and results", async (t) => {
     (await app.enqueue(job, { at: 0, lines: [] })).result(),
     failsAtOnce(/invalid result for job "convert"/),
   );
-});
-
-test("payloads, step results and results arrive as JSON", async (t) => {
-  const { app, queue, start } = setUp(t);
-  const echo = defineJob<unknown, unknown[]>("echo", { queue });
-  const identity = defineJob<unknown, unknown>("identity", { queue });
-  const values = [
-    undefined,
-    null,
-    "",
-    "12",
-    '"a"',
-    0,
-    false,
-    new Date(0),
-    new Uint8Array([1]),
-    { a: undefined, b: [NaN] },
-  ];
-  app.job(identity, (_, payload) => payload);
-  app.job(echo, async ({ step, call, job }, payload) => [
-    payload,
-    await step("a", () => values[Number(job.labels["index"])]),
-    await call(identity, payload),
-  ]);
-  await start();
-  for (const [index, value] of values.entries()) {
-    const json = JSON.parse(JSON.stringify(value) ?? "null");
-    assert.deepEqual(await (await app.enqueue(identity, value)).result(), json);
-    assert.deepEqual(
-      await (await app.enqueue(echo, value, { labels: { index: String(index) } })).result(),
-      [json, json, json],
-    );
-  }
 });
 
 test("options override defaults, and a handle works by key", async (t) => {
@@ -178,7 +95,7 @@ test("options override defaults, and a handle works by key", async (t) => {
 });
 
 test("concurrent branches get as far as they can before the job is suspended", async (t) => {
-  const { app, queue, warnings, run } = setUp(t);
+  const { app, queue, entries, run } = setUp(t);
   const double = defineJob<number, number>("double", { queue });
   app.job(double, (_, n) => 2 * n);
   const executed: string[] = [];
@@ -196,7 +113,10 @@ test("concurrent branches get as far as they can before the job is suspended", a
   await job.signal("go", "now");
   await node.advance("1d");
   assert.deepEqual(await job.result(), [3, { payload: "now" }, 2, 4]);
-  assert.deepEqual(warnings, []);
+  assert.deepEqual(
+    entries.map(({ message }) => message),
+    ["worker started"],
+  );
 });
 
 test("branches that are awaited in turn cause no unhandled rejection", async (t) => {
@@ -363,7 +283,7 @@ test("a snooze with an invalid scope fails the attempt", async (t) => {
 
 test("a signal by key is repeated if its response is lost", async (t) => {
   let signals = 0;
-  const { app, queue } = setUp(t, async (path, _, send) => {
+  const { app, queue } = setUp(t, {}, async (path, _, send) => {
     const response = await send();
     if (path.includes("/signals/") && ++signals === 1) throw new TypeError("fetch failed");
     return response;
@@ -399,14 +319,14 @@ const MISTAKES: [string, (context: JobContext) => unknown, RegExp][] = [
   ],
   [
     "a result that is not JSON",
-    ({ step }) => step("big", () => 1n).catch(() => {}),
-    /step "big" cannot be stored/,
+    ({ step }) => step<unknown>("big", () => 1n).catch(() => {}),
+    /invalid result of step "big": bigint is not a JSON value/,
   ],
   ["an invalid name", ({ step }) => step("", () => 1).catch(() => {}), /step "" cannot be stored/],
   [
     "a result of the wrong type",
     ({ step }) => step("n", () => 1.5, { result: z.int() }),
-    /result of step "n" does not fit/,
+    /invalid result of step "n": .*expected int/,
   ],
 ];
 for (const [name, handler, pattern] of MISTAKES) {
@@ -459,7 +379,7 @@ test("a failed step is retried although another branch waits during cleanup", as
 
 test("concurrent steps share a request, which is repeated if its response is lost", async (t) => {
   const sizes: number[] = [];
-  const { run } = setUp(t, async (path, body, send) => {
+  const { run } = setUp(t, {}, async (path, body, send) => {
     const response = await send();
     if (path === "/v1/jobs/steps" && sizes.push(body.requests.length) === 1)
       throw new TypeError("fetch failed");
@@ -474,7 +394,7 @@ test("concurrent steps share a request, which is repeated if its response is los
 
 test("callAll splits a large request", async (t) => {
   const sizes: number[] = [];
-  const { app, queue, run } = setUp(t, (path, body, send) => {
+  const { app, queue, run } = setUp(t, {}, (path, body, send) => {
     if (path === "/v1/jobs/steps") sizes.push(body.requests[0].steps.length);
     return send();
   });

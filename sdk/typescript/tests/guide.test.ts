@@ -10,15 +10,15 @@ import {
   symlinkSync,
   writeFileSync,
 } from "node:fs";
+import { createRequire } from "node:module";
 import { tmpdir } from "node:os";
 import { dirname, join } from "node:path";
 import { test } from "node:test";
-import { fileURLToPath } from "node:url";
+import { fileURLToPath, pathToFileURL } from "node:url";
 import { promisify } from "node:util";
 
 import ts from "typescript";
 
-import { App, defineJob } from "../src/node/index.js";
 import { startTestNode } from "../src/node/testing.js";
 
 const guide = readFileSync("../../docs/guides/typescript.md", "utf8");
@@ -115,7 +115,8 @@ test("the project's README installs the SDK, and its job and test run", async (t
 });
 
 test("the framework's examples compile", () => {
-  const imports = 'import { Boomerang, ChildFailed, type Middleware } from "boomerang-sdk";\n';
+  const imports = `import { Boomerang, ChildFailed, type Logger, consoleLogger, defineSignal }
+    from "boomerang-sdk";\n`;
   const files = [imports + frameworkBlocks.join(""), bullmqGuideCode()].map((code, index) => {
     // The compiled tests are in `out/tests`, and `out` is beside the sources and the packages.
     const file = fileURLToPath(new URL(`../../guide-${index}.ts`, import.meta.url));
@@ -140,25 +141,48 @@ test("the framework's examples compile", () => {
   );
 });
 
-test("the first example runs, and so does the encryption middleware", async (t) => {
+test("the first example runs", async (t) => {
   const node = await startTestNode();
   t.after(node.stop);
   assert.deepEqual(blocksOf(readFileSync("README.md", "utf8"), "ts"), [firstExample]);
   assert.equal(await run(firstExample, { BOOMERANG_URL: node.url }), "paid by transfer\n");
+});
 
-  // Import only the definition, without the lines that install it.
-  const middleware = blockWith(frameworkBlocks, "encryptPayloads").split("app.use")[0]!;
-  const { encryptPayloads } = await import(
-    `data:text/javascript,${encodeURIComponent(toJavaScript(middleware))}`
+test("Sentry gets tagged events, and can tell a final failure from a retry", async (t) => {
+  const node = await startTestNode();
+  t.after(node.stop);
+  const recipe = blockWith(frameworkBlocks, "Sentry").replace(
+    "@sentry/node",
+    pathToFileURL(createRequire(import.meta.url).resolve("@sentry/node")).href,
   );
-  const app = new App();
-  const echo = defineJob<string, string>("echo");
-  app.use(encryptPayloads(Buffer.alloc(32)));
-  app.job(echo, (_, text) => text);
-  await node.run(app);
-  const job = await app.enqueue(echo, "top secret");
-  assert.equal(await job.result(), "top secret");
-  assert.doesNotMatch((await job.get()).payload, /top secret/);
+  const program = `
+    import { App, consoleLogger, defineJob } from "boomerang-sdk";
+    const app = new App();
+    const job = defineJob("charge", { retry: { attempts: 2, interval: "1ms" } });
+    app.job(job, (ctx) => ctx.step("card", () => { throw new RangeError("declined"); }));
+    ${recipe}
+    const events = [];
+    const send = async ([, items]) => {
+      for (const [{ type }, event] of items) if (type === "event") events.push(event);
+      return {};
+    };
+    Sentry.init({ dsn: "http://a@127.0.0.1/1", transport: () => ({ send, flush: async () => 1 }) });
+    const running = reportingWorker.run();
+    const handle = await app.enqueue(job, undefined, { labels: { tenant: "acme" } });
+    await handle.result().catch(() => {});
+    reportingWorker.stop();
+    await running;
+    await Sentry.close();
+    console.log(JSON.stringify({ id: handle.id, events }));`;
+  const { id, events } = JSON.parse(await run(program, { BOOMERANG_URL: node.url }));
+  const tags = { tenant: "acme", job: id, handler: "charge" };
+  assert.deepEqual(
+    events.map(({ level, tags, exception }: any) => [level, tags, exception.values[0].value]),
+    [
+      ["warning", tags, "declined"],
+      ["error", tags, "declined"],
+    ],
+  );
 });
 
 test("the example of a test passes", async () => {

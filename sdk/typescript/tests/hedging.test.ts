@@ -287,11 +287,7 @@ function startWorker(
     acknowledge(request);
     return true;
   };
-  const worker = new Worker(
-    server.client,
-    { "": handler },
-    { pollWait: "10ms", onError: () => {} },
-  );
+  const worker = new Worker(server.client, { "": handler }, { pollWait: "10ms", logger: () => {} });
   const ended = worker.run();
   t.after(() => {
     worker.stop("0s");
@@ -403,7 +399,7 @@ for (const url of [TWO, ["http://one"]]) {
       const ended = new Worker(
         server.client,
         { "": () => {} },
-        { heartbeatInterval: "10ms", onError: () => {} },
+        { heartbeatInterval: "10ms", logger: () => {} },
       ).run();
       const hosts: string[] = [];
       server.handle = ({ path, respond }) =>

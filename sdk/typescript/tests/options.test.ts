@@ -13,10 +13,12 @@ const ENTRY_POINTS = ["src/index.ts", "src/node/testing.ts"];
 /** Object types that are values, not options. `toMillis` checks the fields of a duration. */
 const VALUE_TYPES = new RegExp(
   "^(JobStep|Date|AbortSignal|Headers|Request|Uint8Array|DurationLike|Schema|OpenTelemetry" +
-    "|Store|Node(Request|Response)|Delivery|Step|Job|BoomerangError)$",
+    "|Store|Node(Request|Response)|Delivery|Step|Job|BoomerangError|Codec|LogEntry)$",
 );
-const OPTION_TYPES =
-  /Options$|^(Middleware|Store|OpenTelemetry|Node(Request|Response)|StepAction|Compensation)$/;
+const OPTION_TYPES = new RegExp(
+  "Options$|^(Codec|Middleware|Store|OpenTelemetry|Node(Request|Response)|StepAction" +
+    "|Compensation)$",
+);
 
 const program = ts.createProgram(ENTRY_POINTS, {
   strict: true,
@@ -47,7 +49,7 @@ function newLease(): ActiveLease {
     client,
     handlers: new Map(),
     heartbeatInterval: 1,
-    onError() {},
+    log() {},
     report() {},
     record,
   };
@@ -69,6 +71,7 @@ const VALUES: Record<string, (node: testing.TestNode) => unknown> = {
   JobDefinition: () => definition,
   JobHandle: () => newApp().handle(definition, "a"),
   Lease: newLease,
+  SignalDefinition: () => sdk.defineSignal("a"),
   TestNode: (node) => node,
   Workflow: () => new sdk.Workflow("a"),
 };
@@ -77,6 +80,8 @@ type Argument = { path: string; value: unknown; isKnown: boolean };
 
 const nameOf = (type: ts.Type) => type.getSymbol()?.name ?? "";
 const alternatives = (type: ts.Type) => (type.isUnion() ? type.types : [type]);
+const isString = (type: ts.Type): boolean =>
+  type.isIntersection() ? type.types.some(isString) : Boolean(type.flags & ts.TypeFlags.String);
 
 /**
  * Returns an argument for each option that the type declares, at any depth, and one with an unknown
@@ -86,6 +91,7 @@ function argumentsOf(declared: ts.Type, path: string): Argument[] {
   return alternatives(declared).flatMap((type): Argument[] => {
     if (
       !(type.flags & (ts.TypeFlags.Object | ts.TypeFlags.Intersection)) ||
+      isString(type) ||
       type.getCallSignatures().length
     )
       return [];
@@ -119,7 +125,7 @@ function placeholder(type: ts.Type, node: testing.TestNode): unknown {
   const types = alternatives(type);
   const fixture = types.map((type) => VALUES[nameOf(type)]).find(Boolean);
   if (fixture) return fixture(node);
-  if (types.some(({ flags }) => flags & ts.TypeFlags.String)) return "1s";
+  if (types.some(isString)) return "1s";
   if (type.getCallSignatures().length) return () => {};
   return nameOf(type) === "Iterable" ? [] : {};
 }

@@ -58,7 +58,7 @@ export class ScenarioWorker {
       const values: unknown[] = [];
       for (const action of actions) {
         if (!action.claim || action.claim === context.job.lastAttempt?.claim)
-          values.push(await this.#takeStep(context, action));
+          values.push((await this.#takeStep(context, action)) ?? null);
       }
       return values;
     });
@@ -66,7 +66,7 @@ export class ScenarioWorker {
       handlers: { act: this.#act },
       loadMax: 100,
       pollWait: "100ms",
-      onError: () => {},
+      logger: () => {},
       ...options,
     });
     this.#running = this.#worker.run();

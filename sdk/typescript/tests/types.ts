@@ -1,7 +1,7 @@
 // The compiler runs these tests: a line after `@ts-expect-error` must not compile.
 import { z } from "zod";
 
-import { type App, type JobContext, type Jsonified, defineJob } from "../src/index.js";
+import { type App, type JobContext, defineJob, defineSignal } from "../src/index.js";
 
 type Equal<A, B> =
   (<T>() => T extends A ? 1 : 2) extends <T>() => T extends B ? 1 : 2 ? true : false;
@@ -13,18 +13,18 @@ declare function expectType<Expected>(): <Actual>(
 
 interface Invoice {
   customer: number;
-  due: Date;
+  due: string;
 }
 
 type Json = string | number | boolean | null | Json[] | { [name: string]: Json };
 
 export async function typeArguments(app: App): Promise<void> {
-  const collect = defineJob<Invoice, { paid: Date }>("collect", {
+  const collect = defineJob<Invoice, { paid: string }>("collect", {
     concurrencyKey: ({ customer }) => customer.toFixed(),
   });
-  const due = new Date();
+  const due = "today";
   app.job(collect, async (_, invoice) => {
-    expectType<{ customer: number; due: string }>()(invoice);
+    expectType<Invoice>()(invoice);
     return { paid: due };
   });
   expectType<{ paid: string }>()(await (await app.enqueue(collect, { customer: 1, due })).result());
@@ -41,8 +41,6 @@ export async function typeArguments(app: App): Promise<void> {
   app.schedule("monthly", collect, {}, { cron: "0 0 1 * *" });
   // @ts-expect-error: wrong result
   app.job(collect, async () => ({ paid: true }));
-  // @ts-expect-error: the handler does not get a Date
-  app.job(collect, (_, invoice: Invoice) => ({ paid: invoice.due }));
   // @ts-expect-error: a job without types has no payload
   await app.enqueue(defineJob("plain"), 1);
 }
@@ -67,19 +65,21 @@ export async function schemas(app: App): Promise<void> {
 }
 
 export async function steps(context: JobContext): Promise<void> {
-  expectType<string>()(await context.step("a", async () => new Date()));
-  // @ts-expect-error: a Date does not come back
-  const date: Date = await context.step("a", () => new Date());
+  const date = new Date();
+  expectType<string>()(await context.step("a", async () => date.toISOString()));
+  expectType<number | null>()(await context.step("a", () => [1].at(0)));
+  // @ts-expect-error: a Date needs a schema
+  await context.step("a", async () => ({ date }));
+  // @ts-expect-error: undefined in an array would become null
+  await context.step("a", () => Promise.all([1].map(async () => {})));
   expectType<Date>()(await context.step("a", () => date, { result: z.coerce.date() }));
   expectType<null>()(await context.step("a", () => {}));
   // @ts-expect-error: the function contradicts the schema
   await context.step("a", () => "1", { result: z.number() });
 
   expectType<{ payload: unknown }>()(await context.wait("a"));
-  expectType<{ payload: string } | undefined>()(await context.wait<Date>("a", { timeout: "1h" }));
-  expectType<{ payload: number }>()(await context.wait("a", { payload: z.number() }));
 
-  const child = defineJob<number, Date>("child");
+  const child = defineJob<number, string>("child");
   expectType<string>()(await context.call(child, 1));
   expectType<string[]>()(await context.callAll(child, [1, 2]));
   // @ts-expect-error: wrong payload
@@ -88,24 +88,42 @@ export async function steps(context: JobContext): Promise<void> {
   await context.call(child, 1, { key: "a" });
 }
 
-export function json(
-  value: Jsonified<{
-    a?: Date;
-    b: [Date, undefined];
-    c: Set<1>;
-    d(): void;
-    e: any;
-    f: (Date | undefined)[];
-    g: Json;
-  }>,
-): Json {
-  expectType<string | undefined>()(value.a);
-  expectType<[string, null]>()(value.b);
-  // @ts-expect-error: a Set becomes an empty object
-  value.c.size;
-  // @ts-expect-error: methods are dropped
-  value.d;
-  expectType<any>()(value.e);
-  expectType<(string | null)[]>()(value.f);
-  return value.g;
+export async function signals(app: App, context: JobContext): Promise<void> {
+  const job = app.handle(defineJob("a"), "key:a");
+  const approval = defineSignal<{ by: string }>("approval");
+  const deadline = defineSignal("deadline", { payload: z.coerce.date() });
+  const nudge = defineSignal("nudge");
+  expectType<{ payload: { by: string } }>()(await context.wait(approval));
+  expectType<{ payload: Date } | undefined>()(await context.wait(deadline, { timeout: "1h" }));
+  expectType<{ payload: null }>()(await context.wait(nudge));
+  await job.signal(approval, { by: "ada" });
+  await job.signal(nudge);
+  await job.signal("untyped", 1);
+  // @ts-expect-error: misspelled field
+  await job.signal(approval, { bye: "ada" });
+  // @ts-expect-error: missing payload
+  await job.signal(approval);
+  // @ts-expect-error: the signal has no payload
+  await job.signal(nudge, 1);
+}
+
+export function declarations(): void {
+  defineJob<{ a?: string; b: readonly [1, null]; c: any; d: unknown; e: Json }, Json>("json");
+  // @ts-expect-error: a Date needs a schema
+  defineJob<{ due?: Date }>("a");
+  // @ts-expect-error: a Set needs a schema
+  defineJob<void, Set<number>[]>("a", { queue: "b" });
+  // @ts-expect-error: a bigint needs a schema
+  defineJob<bigint>("a", { queue: "b" });
+  defineJob<Date>("a", { payload: z.coerce.date<Date>() });
+  // @ts-expect-error: misspelled field
+  defineJob<Invoice>("a", { key: (invoice) => invoice.costumer });
+
+  defineJob<Invoice, string>("a", { onFailure: defineJob<Invoice>("b") });
+  const payload = z.object({ id: z.int() });
+  defineJob("a", { payload, onFailure: defineJob("b", { payload }) });
+  // @ts-expect-error: another payload
+  defineJob<Invoice>("a", { onFailure: defineJob<{ customer: string }>("b") });
+  // @ts-expect-error: another payload
+  defineJob("a", { payload, onFailure: defineJob<Invoice>("b") });
 }

@@ -7,6 +7,7 @@ import {
   Boomerang,
   type BoomerangError,
   type Job,
+  type LogEntry,
   Worker,
   type WorkerOptions,
 } from "../src/node/index.js";
@@ -38,9 +39,12 @@ function startWorker(t: TestContext, options: WorkerOptions) {
     return true;
   };
   const handler = (job: Job) => new Promise<void>((resolve) => running.set(job.id, resolve));
-  const onError = (error: unknown, job?: Job) =>
-    errors.push(`${job?.id} ${(error as BoomerangError).code}`);
-  const worker = new Worker(server.client, { "": handler }, { onError, loadMax: 100, ...options });
+  const entries: LogEntry[] = [];
+  const logger = (entry: LogEntry) => {
+    entries.push(entry);
+    if (entry.error) errors.push(`${entry.job?.id} ${(entry.error as BoomerangError).code}`);
+  };
+  const worker = new Worker(server.client, { "": handler }, { logger, loadMax: 100, ...options });
   const ended = worker.run();
   const finish = (...ids: string[]) => ids.forEach((id) => running.get(id)!());
   t.after(() => {
@@ -58,7 +62,7 @@ function startWorker(t: TestContext, options: WorkerOptions) {
     (await server.next()).respond({ leases });
     await eventually(() => running.size === leases.length);
   };
-  return { server, worker, running, errors, finish, grant, seen };
+  return { server, worker, running, errors, entries, finish, grant, seen };
 }
 
 test("finished jobs are reported in one request, which claims their replacements", async (t) => {
@@ -100,8 +104,7 @@ test("an overloaded worker offers no resources until it recovers", async (t) => 
     meminfo: "MemTotal: 1000 kB\nMemAvailable: 600 kB\n",
   };
   t.mock.method(platform as Required<typeof platform>, "readProc", (name: string) => files[name]);
-  const warn = t.mock.method(console, "warn", () => {});
-  const { server, seen } = startWorker(t, {
+  const { server, seen, entries } = startWorker(t, {
     capacity: { cpuMillis: 1_000 },
     loadMax: 90,
     heartbeatInterval: "100ms",
@@ -113,7 +116,7 @@ test("an overloaded worker offers no resources until it recovers", async (t) => 
   );
   poll.respond({ leases: [] });
   assert.equal((await server.next()).body.free.cpu_millis, 1_000);
-  assert.equal(warn.mock.calls.length, 2);
+  assert.equal(entries.filter(({ message }) => message.startsWith("machine")).length, 2);
 });
 
 test("the slots of an outstanding poll are reserved", async (t) => {
@@ -203,7 +206,8 @@ test("a handler that ignores its timeout is reported, and keeps its slot", async
   const warnings: string[] = [];
   const { server, finish, grant } = startWorker(t, {
     heartbeatInterval: "20ms",
-    onError: (error, job) => warnings.push(`${job?.id} ${error}`),
+    logger: ({ job, fields, message }) =>
+      job && warnings.push(`${job.id} ${fields["stopped"]}: ${message}`),
   });
   const { handle } = server;
   server.handle = (request) =>
@@ -212,7 +216,7 @@ test("a handler that ignores its timeout is reported, and keeps its slot", async
       : handle(request);
   await grant(leaseOn("a", { timeout: "200ms" }));
   await eventually(() => warnings.length);
-  assert.match(warnings.join(), /^a Error: the handler is stuck: it was told to stop \(timeout\)/);
+  assert.match(warnings.join(), /^a timeout: the handler is stuck/);
   assert.deepEqual(server.requests, [], "the worker does not poll");
   finish("a");
   assert.equal((await server.next()).body.claim.slots, 1);

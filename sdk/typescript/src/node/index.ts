@@ -3,6 +3,8 @@
 /// <reference types="node" />
 import { webcrypto } from "node:crypto";
 import { readFileSync } from "node:fs";
+import { hostname } from "node:os";
+import { format } from "node:util";
 
 import { platform } from "../platform.js";
 import { captureConsole, scope } from "./handlers.js";
@@ -18,6 +20,8 @@ platform.readProc = (name) => {
   }
 };
 platform.environment = process.env;
+platform.process = { host: hostname(), pid: process.pid };
+platform.writeInfo = (...args) => process.stderr.write(`${format(...args)}\n`);
 platform.scope = scope;
 platform.captureConsole = captureConsole;
 platform.setImmediate = setImmediate;
