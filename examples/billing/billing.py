@@ -37,12 +37,12 @@ def record_transfer(invoice_id: str) -> None:
     collect.handle(f"key:{invoice_id}").signal("paid-by-hand")
 
 
-@app.job(queue=QUEUE, key=lambda customer: f"trial-{customer.id}")
+@app.job(Customer, queue=QUEUE, key=lambda customer: f"trial-{customer.id}")
 def remind(ctx: Context, customer: Customer) -> None:
     services.send_email(customer.id, "your trial ends in three days")
 
 
-@app.job(queue=QUEUE, concurrency_key=lambda customer: customer.id)
+@app.job(Customer, queue=QUEUE, concurrency_key=lambda customer: customer.id)
 def bill(ctx: Context, customer: Customer) -> None:
     assert ctx.job.scheduled_for
     month = ctx.job.scheduled_for.astimezone(ZoneInfo(customer.zone))
@@ -50,7 +50,7 @@ def bill(ctx: Context, customer: Customer) -> None:
     collect.enqueue(invoice, idempotency_key=invoice.id, labels={"customer": customer.id})
 
 
-@app.job(queue=QUEUE, key=lambda i: i.id, concurrency_key=lambda i: i.customer.id)
+@app.job(Invoice, queue=QUEUE, key=lambda i: i.id, concurrency_key=lambda i: i.customer.id)
 def collect(ctx: Context, invoice: Invoice) -> str:
     customer = invoice.customer
     for days in (1, 2, 4, 7):
@@ -63,7 +63,7 @@ def collect(ctx: Context, invoice: Invoice) -> str:
     return "suspended"
 
 
-@app.job(queue=QUEUE, concurrency_key=lambda customer: customer.id)
+@app.job(Customer, queue=QUEUE, concurrency_key=lambda customer: customer.id)
 def suspend(ctx: Context, customer: Customer) -> None:
     ctx.step("lock", services.lock_account, customer.id)
     app.client.pause_schedule(f"example-invoice-{customer.id}")

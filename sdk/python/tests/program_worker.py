@@ -1,4 +1,4 @@
-"""Runs the programs of sdk/scenarios/programs.py. The argument `async` selects an `AsyncApp`."""
+"""Runs the programs of sdk/scenarios/programs.py. The argument `async` selects an async handler."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from datetime import timedelta
 from typing import Any
 
-from boomerang_sdk import App, AsyncApp, AsyncContext, Context, JobFailure, StepFailed
+from boomerang_sdk import App, AsyncContext, Context, JobFailure, StepFailed
 
 Action = dict[str, Any]
 
@@ -136,7 +136,7 @@ def serve() -> None:
 
 
 async def serve_async() -> None:
-    app = AsyncApp()
+    app = App()
 
     @app.job()
     async def program(ctx: AsyncContext, payload: dict[str, Any]) -> Any:
@@ -160,7 +160,7 @@ async def serve_async() -> None:
             return await asyncio.sleep(action["pause"] / 1_000)
         return attempt.value(action, await attempt.start(action, program, function))
 
-    worker = app.worker(**OPTIONS)
+    worker = app.async_worker(**OPTIONS)
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, worker.stop, "0s")
     await worker.run()
 

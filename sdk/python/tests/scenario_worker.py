@@ -16,7 +16,6 @@ from node import PASSWORD, TIMEOUT
 
 from boomerang_sdk import (
     App,
-    AsyncApp,
     AsyncBoomerang,
     AsyncContext,
     AsyncLease,
@@ -81,7 +80,7 @@ class ScenarioWorker:
         if self.is_async:
             self.worker = AsyncWorker(
                 intercepted(client, self.send_async),
-                {"act": self.act_async, **self.async_steps_app(client)._handlers()},
+                {"act": self.act_async, **self.async_steps_app()._handlers(for_async=True)},
                 **options,
             )
             self.running = self.executor.submit(
@@ -90,7 +89,7 @@ class ScenarioWorker:
         else:
             self.worker = Worker(
                 intercepted(client, self.send),
-                {"act": self.act, **self.steps_app(client)._handlers()},
+                {"act": self.act, **self.steps_app()._handlers(for_async=False)},
                 **options,
             )
             self.running = self.executor.submit(self.run, client)
@@ -189,8 +188,8 @@ class ScenarioWorker:
             self.post_message(lease.stopped)
         return results[-1]
 
-    def steps_app(self, client: Boomerang) -> App:
-        app = App(client)
+    def steps_app(self) -> App:
+        app = App()
 
         @app.job()
         def steps(ctx: Context, actions: list[Action]) -> list[Any]:
@@ -218,8 +217,8 @@ class ScenarioWorker:
 
         return app
 
-    def async_steps_app(self, client: AsyncBoomerang) -> AsyncApp:
-        app = AsyncApp(client)
+    def async_steps_app(self) -> App:
+        app = App()
 
         @app.job()
         async def steps(ctx: AsyncContext, actions: list[Action]) -> list[Any]:
@@ -228,9 +227,7 @@ class ScenarioWorker:
         async def perform(ctx: AsyncContext, action: Action) -> Any:
             if "outlast" in action:
                 with suppress(BaseException):
-                    return await ctx.step(
-                        action["outlast"], asyncio.to_thread, outlast, ctx, action
-                    )
+                    return await ctx.step(action["outlast"], outlast, ctx, action)
                 return "caught"
             if "overdue_ms" in action:
                 await ctx.sleep(timedelta(milliseconds=-action["overdue_ms"]))

@@ -10,7 +10,7 @@ import threading
 import uuid
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import timedelta
 from decimal import Decimal
 from typing import Any, Callable, Iterator
@@ -21,7 +21,6 @@ from node import TIMEOUT, wait_until
 
 from boomerang_sdk import (
     App,
-    AsyncApp,
     AsyncContext,
     ChildFailed,
     Context,
@@ -83,12 +82,12 @@ def after_first_attempt(
     dev: DevNode, queue: str, handler: Callable[[AsyncContext, None], Any]
 ) -> tuple[Job, list[str]]:
     """Runs an async handler. Returns its job and the names of its steps."""
-    app = AsyncApp()
+    app = App()
     job = app.job(queue=queue, retry={"attempts": 2, "interval": "1h"})(handler)
 
     async def run() -> str:
         async with dev.serve_async(app):
-            handle = await job.enqueue(None)
+            handle = await job.enqueue_async(None)
             await dev.advance_async("0s")
             return handle.id
 
@@ -104,6 +103,7 @@ def test_declaration_binds_types_and_defaults(dev: DevNode, queue: str) -> None:
     app = App()
 
     @app.job(
+        Invoice,
         queue=queue,
         labels={"team": "a"},
         key=lambda invoice: invoice.customer,
@@ -160,7 +160,6 @@ def test_json_values_are_unchanged(dev: DevNode, queue: str, value: Any) -> None
 
 def test_mistakes_are_rejected_before_any_request() -> None:
     app: Any = App()
-    async_app: Any = AsyncApp()
 
     def collect(ctx: Context, invoice: Invoice) -> None: ...
     async def coroutine(ctx: Context, invoice: Invoice) -> None: ...
@@ -175,10 +174,19 @@ def test_mistakes_are_rejected_before_any_request() -> None:
         "unexpected keyword argument 'slots'": lambda: app.worker(slots=1),
         "must be functions": lambda: app.job(key="a"),
         "two jobs": lambda: app.job()(collect),
-        "job 'coroutine': an App cannot run `async def`": lambda: app.job()(coroutine),
-        "job 'collect': an AsyncApp needs `async def`": lambda: async_app.job()(collect),
-        "execute middleware: an AsyncApp needs": lambda: async_app.execute_middleware(collect),
-        "enqueue middleware: an App cannot": lambda: app.enqueue_middleware(coroutine),
+        "job 'coroutine': an `async def` handler takes an": lambda: app.job()(coroutine),
+        "needs parentheses": lambda: app.job(collect),
+        "'collect' already has a handler": lambda: job.implement(collect),
+        "'a': on_failure must .* same queue": lambda: app.declare(
+            "a", Invoice, queue="a", on_failure=job
+        ),
+        "'b': on_failure must .* payload type": lambda: app.declare("b", str, on_failure=job),
+        "complex.* cannot be stored": lambda: app.signal("a", complex),
+        "payload.total: expected Decimal": lambda: job.handle("1").signal(
+            app.signal("a", Invoice),
+            replace(INVOICE, total=1.5),  # type: ignore[arg-type]
+        ),
+        "codec must have": lambda: App(codec=json),  # type: ignore[arg-type]
         "all jobs one key": lambda: job.enqueue_many([INVOICE], key="a"),
         "payload.totl: Invoice has no such field": lambda: job.enqueue(
             {"customer": "ada", "totl": 1}
@@ -311,12 +319,12 @@ def test_misused_step_fails_the_job_even_if_caught(dev: DevNode, queue: str) -> 
     @app.job(queue=queue)
     def misuse(ctx: Context, is_nested: bool) -> None:
         with suppress(Exception):
-            ctx.step("outer", lambda: ctx.sleep("1d") if is_nested else INVOICE)
+            ctx.step("outer", lambda: ctx.sleep("1d") if is_nested else [{"total": 1j}])
 
     with dev.serve(app):
         assert "step 'sleep' is nested in step 'outer'" in error_of(misuse.enqueue(True))
         assert (
-            "step 'outer' does not fit its type: result: Invoice is not a JSON value"
+            "step 'outer' does not fit its type: result[0].total: <class 'complex'> cannot be"
             in error_of(misuse.enqueue(False))
         )
 
@@ -357,7 +365,7 @@ def test_schedule_is_stored_at_start(dev: DevNode, queue: str) -> None:
     app = App()
     invoices: list[Invoice] = []
 
-    @app.job(queue=queue, retry={"attempts": 2}, key=lambda invoice: invoice.customer)
+    @app.job(Invoice, queue=queue, retry={"attempts": 2}, key=lambda invoice: invoice.customer)
     def collect(ctx: Context, invoice: Invoice) -> None:
         invoices.append(invoice)
 
@@ -411,7 +419,7 @@ def test_stuck_slot_is_reported_and_not_refilled(
 def test_concurrent_async_steps_share_requests_and_outlive_a_suspension(
     dev: DevNode, queue: str
 ) -> None:
-    app = AsyncApp()
+    app = App()
     batch_sizes: list[int] = []
 
     async def slow(number: int) -> Decimal:
@@ -424,8 +432,11 @@ def test_concurrent_async_steps_share_requests_and_outlive_a_suspension(
             await ctx.step("draft", slow, 0)
             return await ctx.step("request", slow, 1)
 
+        async def quick(number: int) -> Decimal:
+            return Decimal(number)
+
         numbers = await asyncio.gather(
-            *(ctx.step(f"step-{number}", Decimal, number) for number in range(20))
+            *(ctx.step(f"step-{number}", quick, number) for number in range(20))
         )
         signal, requested = await asyncio.gather(ctx.wait("approved"), request_approval())
         await asyncio.to_thread(logger.info, "from a thread")
@@ -439,13 +450,15 @@ def test_concurrent_async_steps_share_requests_and_outlive_a_suspension(
 
     async def run() -> None:
         async with dev.serve_async(app):
-            intercepted(app.client, count)
-            job = await approve.enqueue(None)
+            intercepted(app.async_client, count)
+            job = await approve.enqueue_async(None)
             await dev.advance_async("0s")
-            assert (await job.get()).state == "waiting"
-            assert "request" in [step.name async for step in app.client.list_job_steps(job.id)]
-            await job.signal("approved", 1_000)
-            assert await job.result(timeout="1m") == 1_191
+            assert (await job.get_async()).state == "waiting"
+            assert "request" in [
+                step.name async for step in app.async_client.list_job_steps(job.id)
+            ]
+            await job.signal_async("approved", 1_000)
+            assert await job.result_async(timeout="1m") == 1_191
             assert log_of(dev, job.id) == "INFO shop: from a thread\n"
 
     asyncio.run(run())

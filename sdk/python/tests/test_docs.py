@@ -2,20 +2,21 @@
 
 from __future__ import annotations
 
-import base64
 import re
 import subprocess
 import sys
 import sysconfig
 from decimal import Decimal
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
+import sentry_sdk
 from node import ADMIN, PASSWORD, TIMEOUT, environment, worker_command
+from sentry_sdk.envelope import Envelope
+from sentry_sdk.transport import Transport
 
-from boomerang_sdk import Boomerang
+from boomerang_sdk import App, AsyncContext, Boomerang, Context
 from boomerang_sdk.testing import DevNode
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -107,28 +108,79 @@ def test_celery_guide(node: str, tmp_path: Path) -> None:
         ]
 
 
-def test_schedule_and_middleware(boomerang_node: DevNode) -> None:
-    errors: list[Exception] = []
-    cipher = SimpleNamespace(encrypt=base64.b64encode, decrypt=base64.b64decode)
-    shop: dict[str, Any] = {"cipher": cipher, "capture_exception": errors.append}
-    for code in [
-        examples(GUIDE, "Your first job")[0],
-        *examples(GUIDE, "Schedule a job"),
-        *examples(GUIDE, "Middleware"),
-    ]:
+def shop_with(*headings: str) -> dict[str, Any]:
+    """Returns the variables of the guide's first example, and of those in these sections."""
+    shop: dict[str, Any] = {}
+    blocks = [examples(GUIDE, heading)[0] for heading in ("Your first job", *headings)]
+    for code in blocks:
         exec(compile(code, GUIDE, "exec", dont_inherit=True), shop)
+    return shop
+
+
+def test_declaration_schedule_and_failure_hook(boomerang_node: DevNode) -> None:
+    shop = shop_with("Declare without a handler", "Schedule a job", "Handle failures")
     client = boomerang_node.client
+    order = shop["Order"](17, Decimal("9.90"))
+
+    def log_of(handler: str) -> str:
+        job = next(client.list_jobs({"handler": handler}))
+        return "".join(chunk.text for chunk in client.read_job_log(job.id))
+
     with boomerang_node.serve(shop["app"]):
-        job = shop["fulfil"].enqueue(shop["Order"](17, Decimal("9.90")))
+        invoice = shop["invoice"].enqueue(order)
+        invoice.signal(shop["refunded"], Decimal("0.90"))
+        assert invoice.result(timeout="1m") == "total: 9.00"
+        shop["reserve"].enqueue(order).cancel()
         boomerang_node.advance("1d")
-        report = next(client.list_jobs({"handler": "report"}))
-        assert "report for europe, due 2" in "".join(
-            chunk.text for chunk in client.read_job_log(report.id)
-        )
-        job.signal("shipped")
-        assert job.result(timeout="1m") == "shipped with receipt-17"
-    assert cipher.decrypt(job.get().payload) == b'{"id": 17, "total": "9.90"}'
-    assert errors == []
+    assert "report for europe, due 2" in log_of("report")
+    assert log_of("release") == "releasing order 17: cancelled\n"
+
+
+@pytest.mark.boomerang_node(replay=False)
+def test_sentry_recipe(boomerang_node: DevNode) -> None:
+    app: App = shop_with("Middleware")["app"]
+    events: list[Any] = []
+
+    class Capture(Transport):
+        def capture_envelope(self, envelope: Envelope) -> None:
+            events.extend(filter(None, [envelope.get_event()]))
+
+    def decline() -> None:
+        raise ConnectionError("declined")
+
+    @app.job(retry={"attempts": 2})
+    def crash(ctx: Context, _: None) -> None:
+        raise KeyError("boom")
+
+    @app.job(retry={"attempts": 1})
+    async def pay(ctx: AsyncContext, _: None) -> None:
+        sentry_sdk.set_tag("card", "visa")
+        await ctx.with_retry({"attempts": 3}).step("charge", decline)
+
+    sentry_sdk.init("http://key@127.0.0.1/1", transport=Capture, auto_enabling_integrations=False)
+    try:
+        with boomerang_node.serve(app, concurrency=2):
+            jobs = [job.enqueue(None, labels={"tenant": "acme"}) for job in (crash, pay)]
+            boomerang_node.advance("1h")
+    finally:
+        sentry_sdk.get_global_scope().set_client(None)
+
+    def reported(**tags: str) -> list[tuple[str, str]]:
+        return [
+            (event["level"], event["exception"]["values"][-1]["type"])
+            for event in events
+            if event["tags"] == {"tenant": "acme", **tags}
+        ]
+
+    assert len(events) == 5
+    assert reported(job=jobs[0].id, handler="crash") == [
+        ("warning", "KeyError"),
+        ("error", "KeyError"),
+    ]
+    assert reported(job=jobs[1].id, handler="pay", card="visa") == [
+        *[("warning", "ConnectionError")] * 2,
+        ("error", "StepFailed"),
+    ]
 
 
 def test_recipes(boomerang_node: DevNode, monkeypatch: pytest.MonkeyPatch) -> None:

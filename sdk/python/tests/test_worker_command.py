@@ -21,10 +21,10 @@ from boomerang_sdk import Boomerang, Job
 
 APPS = """
 import asyncio, contextlib, logging, os, re, subprocess, time
-from boomerang_sdk import App, AsyncApp
+from boomerang_sdk import App
 
 app = App()
-async_app = AsyncApp()
+async_app = App()
 
 @app.job()
 def act(ctx, action):
@@ -58,6 +58,10 @@ async def act_async(ctx, action):
     while action == "gate" and not os.path.exists("gate"):
         await asyncio.sleep(0.01)
     return await ctx.step("pid", os.getpid)
+
+mixed_app = App()
+mixed_app.job(name="act")(act.handler)
+mixed_app.job(name="other")(act_async.handler)
 """
 
 
@@ -168,7 +172,7 @@ def test_killed_command_leaves_no_process(harness: Harness, options: str) -> Non
 
 
 @pytest.mark.parametrize("mode", ["--processes", "--concurrency"])
-@pytest.mark.parametrize("app", ["app", "async_app"])
+@pytest.mark.parametrize("app", ["app", "async_app", "mixed_app"])
 def test_handler_that_obeys_a_stop_keeps_its_process(harness: Harness, app: str, mode: str) -> None:
     worker = harness.start(
         f"apps:{app}", mode, "1", *(["--kill-after", "20s"] if mode == "--processes" else [])
@@ -182,7 +186,7 @@ def test_handler_that_obeys_a_stop_keeps_its_process(harness: Harness, app: str,
     assert worker.wait(TIMEOUT) == 0 and not is_running(pid)
 
 
-@pytest.mark.parametrize("app", ["app", "async_app"])
+@pytest.mark.parametrize("app", ["app", "async_app", "mixed_app"])
 def test_each_process_runs_its_share_of_jobs(harness: Harness, app: str) -> None:
     harness.start(f"apps:{app}", "--processes", "2", "--concurrency", "3")
     ids = [harness.enqueue("gate") for _ in range(6)]

@@ -9,7 +9,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 
-from boomerang_sdk import App, AsyncApp, AsyncWorker, Worker
+from boomerang_sdk import App, AsyncWorker, Worker
 from boomerang_sdk.testing import DevNode
 
 # The description, the base variant, the other variant, and its goal as a percentage of the base.
@@ -93,14 +93,17 @@ class Measurement:
             self.worker.run()
 
     async def run_async(self):
-        client = self.node.async_client()
-        app = AsyncApp(client)
+        app = App(self.node.client)
+        client = app.async_client
         steps = "abc" if self.variant == "steps" else ""
+
+        async def order_of(receipt):
+            return receipt.order
 
         @app.job(queue=self.queue)
         async def bench(ctx, receipt: Receipt) -> None:
             for name in steps:
-                await ctx.step(name, lambda: receipt.order)
+                await ctx.step(name, order_of, receipt)
             self.finish_one()
 
         async def untyped(job, lease):
@@ -111,7 +114,7 @@ class Measurement:
                 if self.variant == "create":
                     await client.create_job(**self.untyped_job(order))
                 else:
-                    await bench.enqueue(Receipt(order, ADDRESS))
+                    await bench.enqueue_async(Receipt(order, ADDRESS))
                 self.finish_one()
 
         async with client:
@@ -121,7 +124,7 @@ class Measurement:
                 self.worker = AsyncWorker(client, {"bench": untyped}, **self.options)
                 await self.worker.run()
             else:
-                self.worker = app.worker(**self.options)
+                self.worker = app.async_worker(**self.options)
                 await self.worker.run()
 
 

@@ -2,14 +2,8 @@
 
 # `as` tells type checkers that a name is exported.
 from ._app import App as App, JobDefinition as JobDefinition, JobHandle as JobHandle
-from ._app_async import (
-    AsyncApp as AsyncApp,
-    AsyncJobDefinition as AsyncJobDefinition,
-    AsyncJobHandle as AsyncJobHandle,
-)
 from ._client import Boomerang as Boomerang
 from ._client_async import AsyncBoomerang as AsyncBoomerang
-from ._codec import ValidationError as ValidationError
 from ._context import Context as Context
 from ._context_async import AsyncContext as AsyncContext
 from ._events import Events as Events
@@ -17,11 +11,13 @@ from ._events_async import AsyncEvents as AsyncEvents
 from ._framework import (
     CallOptions as CallOptions,
     ChildFailed as ChildFailed,
+    Codec as Codec,
     EnqueueFailed as EnqueueFailed,
     EnqueueOptions as EnqueueOptions,
     JobDefaults as JobDefaults,
     JobFailed as JobFailed,
     Signal as Signal,
+    SignalDefinition as SignalDefinition,
     StepFailed as StepFailed,
     WorkerOptions as WorkerOptions,
 )
@@ -36,6 +32,7 @@ from ._output import (
     Suspended as Suspended,
 )
 from ._times import Duration as Duration, Instant as Instant
+from ._values import ValidationError as ValidationError
 from ._worker import Worker as Worker
 from ._worker_async import AsyncWorker as AsyncWorker
 from .builder import (

@@ -35,9 +35,7 @@ def parse_arguments() -> dict[str, Any]:
     command = commands.add_parser(
         "worker", help="run an app's jobs", argument_default=argparse.SUPPRESS, allow_abbrev=False
     )
-    command.add_argument(
-        "app", metavar="MODULE:VARIABLE", help="the App or AsyncApp, such as billing:app"
-    )
+    command.add_argument("app", metavar="MODULE:VARIABLE", help="the App, such as billing:app")
     command.add_argument(
         "--processes",
         type=count,
@@ -98,7 +96,7 @@ def main() -> None:
         kill_after = to_seconds(options.pop("kill_after", "1s"), "--kill-after")
         worker = ProcessWorker(app, target, kill_after=kill_after, **options)
     else:
-        worker = app.worker(**options)
+        worker = app._preferred_worker(**options)
 
     def stop(*_: object) -> None:
         worker.stop(next(graces))

@@ -146,7 +146,7 @@ class Boomerang:
         proxy: an `http://` proxy URL, or `""` for none. Default: from the environment variables
             `HTTP_PROXY`, `HTTPS_PROXY`, `ALL_PROXY` and `NO_PROXY`.
         """
-        # Lets the worker command build a blocking client that equals an async one.
+        # Lets an app build an equal client of the other kind.
         self._options = {name: value for name, value in locals().items() if name != "self"}
         self._key = RenewableKey(key) if callable(key) else None
         self._nodes = Nodes([url] if isinstance(url, str) else url)

@@ -36,12 +36,6 @@ def _remaining(deadline: float) -> Optional[float]:
     return None if deadline == math.inf else min(deadline - time.monotonic(), threading.TIMEOUT_MAX)
 
 
-def _is_async(function: Callable[..., Any]) -> bool:
-    """Also recognizes a decorated coroutine function, and an object with an async `__call__`."""
-    candidates = (function, inspect.unwrap(function), type(function).__call__)
-    return any(map(inspect.iscoroutinefunction, candidates))
-
-
 def resolve(future: asyncio.Future[Any], value: object = None) -> None:
     if not future.done():
         future.set_result(value)
@@ -61,12 +55,6 @@ async def wait_until(future: asyncio.Future[Any], deadline: float) -> Any:
 class Runtime:
     BRANCHES_SHARE_THREADS = True
     """Whether a branch of a handler may be unable to start until another has ended."""
-
-    @staticmethod
-    def check_app_function(what: str, function: Callable[..., Any]) -> None:
-        """Raises `TypeError` unless an app can run this handler or middleware."""
-        if _is_async(function):
-            raise TypeError(f"{what}: an App cannot run `async def`: use AsyncApp")
 
     @staticmethod
     def check_worker_handler(handler: Callable[..., Any]) -> None:
@@ -114,11 +102,6 @@ class Runtime:
 
 class AsyncRuntime:
     BRANCHES_SHARE_THREADS = False
-
-    @staticmethod
-    def check_app_function(what: str, function: Callable[..., Any]) -> None:
-        if not _is_async(function):
-            raise TypeError(f"{what}: an AsyncApp needs `async def`: add it, or use App")
 
     @staticmethod
     def check_worker_handler(handler: Callable[..., Any]) -> None:
@@ -192,6 +175,7 @@ class AsyncMonitor:
 
     def __init__(self, shared: Optional[AsyncMonitor] = None) -> None:
         self._waiters: list[asyncio.Future[None]] = []
+        self._loop: Optional[asyncio.AbstractEventLoop] = None
 
     def __enter__(self) -> None:
         pass
@@ -200,14 +184,20 @@ class AsyncMonitor:
         self.wake()
 
     def wake(self) -> None:
+        """Any thread may call this, such as one that runs a blocking handler."""
+        if self._loop and self._loop is not asyncio._get_running_loop():
+            with suppress(RuntimeError):  # The loop is closed.
+                self._loop.call_soon_threadsafe(self.wake)
+            return
         for waiter in self._waiters:
             resolve(waiter)
 
     async def until(self, predicate: Callable[[], object], deadline: float = math.inf) -> bool:
+        self._loop = asyncio.get_running_loop()
         while not predicate():
             if time.monotonic() >= deadline:
                 return False
-            waiter = asyncio.get_running_loop().create_future()
+            waiter = self._loop.create_future()
             self._waiters.append(waiter)
             try:
                 await wait_until(waiter, deadline)
@@ -394,5 +384,5 @@ class AsyncInterruptible:
     def interrupt(self) -> None:
         # Defer the cancellation until the task is suspended. A task that cancels itself could
         # otherwise leave the block first, and be cancelled outside it.
-        if self._task:
-            self._task.get_loop().call_soon_threadsafe(lambda: self._task and self._task.cancel())
+        if task := self._task:
+            task.get_loop().call_soon_threadsafe(lambda: self._task and self._task.cancel())

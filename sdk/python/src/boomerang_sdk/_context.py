@@ -33,17 +33,33 @@ from typing import (
     TypeVar,
     Union,
     cast,
+    overload,
 )
 
-from . import _codec, _output, _requests
-from ._concurrency import Background, Runtime
-from ._framework import CallOptions, ChildFailed, Signal, StepFailed, current_step, first_error
+from . import _output, _requests, _values
+from ._bridge import Bridge, chain
+from ._concurrency import Background, Monitor, Runtime
+from ._framework import (
+    CallOptions,
+    ChildFailed,
+    Codec,
+    Deferred,
+    Signal,
+    SignalDefinition,
+    StepFailed,
+    current_step,
+    first_error,
+    job_log,
+)
 from ._lease import Lease
 from ._output import JobFailure, JobRelease, Reported, Stopped, StopReason, Suspended
+from ._producer import decode_value, encode_value, submit
 from ._protocol import decode_field
+from ._retries import backoff
+from ._step_values import step_converter
 from ._times import Duration, duration_to_wire, to_seconds
 from .errors import BoomerangError, InvalidRequest, StaleLease
-from .models import NewJob, Retry
+from .models import Job, NewJob, Retry
 
 if TYPE_CHECKING:
     from typing_extensions import ParamSpec, Unpack
@@ -72,11 +88,38 @@ def _identity(step: _Step) -> tuple[str, str, int]:
 
 
 class Steps:
-    """Runs steps with one retry policy."""
+    """Runs steps with the options of `with_retry` and `with_result`."""
 
     _retry: Optional[Retry] = None
+    _result: Optional[_values.Converter] = None
     _context: Optional[Context] = None
 
+    def with_retry(self, retry: Retry) -> Steps:
+        """Returns an object whose `step` uses this retry policy instead of the job's."""
+        return self._with(_requests.check_options(retry, Retry), self._result)
+
+    def with_result(self, kind: Any) -> Steps:
+        """Returns an object whose `step` uses this type instead of the function's annotation."""
+        return self._with(self._retry, step_converter(kind))
+
+    def _with(self, retry: Optional[Retry], result: Optional[_values.Converter]) -> Steps:
+        steps = Steps()
+        steps._context = self._context or cast(Context, self)
+        steps._retry = retry
+        steps._result = result
+        return steps
+
+    @overload
+    def step(
+        self,
+        name: str,
+        function: Callable[Arguments, Deferred[R]],
+        /,
+        *args: Arguments.args,
+        **kwargs: Arguments.kwargs,
+    ) -> R: ...
+
+    @overload
     def step(
         self,
         name: str,
@@ -84,18 +127,29 @@ class Steps:
         /,
         *args: Arguments.args,
         **kwargs: Arguments.kwargs,
-    ) -> R:
+    ) -> R: ...
+
+    def step(
+        self,
+        name: str,
+        function: Callable[Arguments, Any],
+        /,
+        *args: Arguments.args,
+        **kwargs: Arguments.kwargs,
+    ) -> Any:
         """Calls `function` and stores its result, after which later attempts skip the call.
 
         If the function raises an error, a later attempt calls it again. Raises `StepFailed` once it
-        has no attempts left. Its return annotation gives the result's type. Without one, the result
-        must be JSON.
+        has no attempts left. A blocking function never runs on the event loop. A result that the
+        return annotation does not describe is stored with the name of its class.
         """
         context = self._context or cast(Context, self)
         (step,) = context._number("run", name)
-        return context._step(
-            step, partial(function, *args, **kwargs), _codec.annotated(function), self._retry
-        )
+        try:
+            result = self._result or step_converter(_values.annotation(function))
+        except TypeError as error:
+            context._end(JobFailure(f"step {name!r} did not run: {error}", permanent=True))
+        return context._step(step, partial(function, *args, **kwargs), result, self._retry)
 
 
 class Context(Steps):
@@ -105,16 +159,30 @@ class Context(Steps):
     order of concurrent branches varies between attempts, so only one of them may use a name.
     """
 
-    def __init__(self, app: App, lease: Lease) -> None:
-        self.job = lease.job
-        self.token = lease.token
+    def __init__(
+        self, app: App, lease: Any, log: Callable[..., None], progress: Callable[..., None]
+    ) -> None:
+        """`log` and `progress` are the lease's methods, for any thread."""
+        self.job: Job = lease.job
+        self.token: str = lease.token
         """The lease's fencing token."""
-        self.check = lease.check
-        self.log = lease.log
-        self.progress = lease.progress
+        self._log = log
+        self._progress = progress
         self._app = app
+        # The worker's lease may be of the other kind, so use only the methods that do not wait.
         self._lease = lease
-        self._stored = {_identity(step): step for step in lease._claim.get("steps", [])}
+        if isinstance(lease, Lease):
+            self._client = lease._client
+            self._state = lease._state
+        else:
+            self._client = Bridge.client(app.client)
+            self._state = Monitor()
+            lease._on_stop.append(self._state.wake)
+        self._stored: dict[tuple[str, str, int], _Step] = {
+            _identity(step): step for step in lease._claim.get("steps", [])
+        }
+        # The attempt's number, as it counts against the job's retry policy.
+        self._attempt = self.job.attempt
         # For each kind and name: how often it was used, and by which task.
         self._uses: dict[tuple[str, str], tuple[int, object]] = {}
         self._active_steps = 0
@@ -139,34 +207,59 @@ class Context(Steps):
     @property
     def stopped(self) -> Optional[StopReason]:
         """The reason that the handler must stop, or `None` while it may continue."""
-        return self._lease.stopped
+        return cast(Optional[StopReason], self._lease.stopped)
 
     @property
     def remaining(self) -> timedelta:
         """Time until the lease expires if no further heartbeat succeeds."""
-        return self._lease.remaining
+        return cast(timedelta, self._lease.remaining)
 
-    def with_retry(self, retry: Retry) -> Steps:
-        """Returns an object whose `step` uses this retry policy instead of the job's."""
-        steps = Steps()
-        steps._context = self
-        steps._retry = _requests.check_options(retry, Retry)
-        return steps
+    def check(self) -> None:
+        """Raises `Stopped` if the handler must stop."""
+        self._lease.check()
+
+    def log(self, line: str, *, stderr: bool = False) -> None:
+        """Appends a line to the job log without blocking."""
+        self._log(line, stderr=stderr)
+
+    def progress(self, value: Any) -> None:
+        """Reports progress, as JSON or bytes of up to 4 KiB, without blocking."""
+        # Validate and copy it on the caller's thread.
+        field = _output.encode_field("progress", value, _output.PROGRESS_BYTES_MAX)
+        self._progress(decode_field(field, "progress"))
+
+    def will_retry(self, error: BaseException) -> bool:
+        """For middleware: whether the job has another attempt if this one ends with `error`."""
+        if self.stopped == "cancelled" or (isinstance(error, JobFailure) and error.permanent):
+            return False
+        return self._step_error is not None or self._attempt < self.job.attempts_max
 
     def sleep(self, time: Union[Duration, datetime], *, name: str = "sleep") -> None:
         """Suspends the job for a duration or until a time, without using a slot or an attempt."""
-        return self._wait(self._number("sleep", name)[0], time, lambda _: None)
+        return self._wait(self._number("sleep", name)[0], time, None)
+
+    @overload
+    def wait(
+        self, signal: SignalDefinition[R], *, timeout: Union[Duration, datetime, None] = None
+    ) -> Optional[Signal[R]]: ...
+
+    @overload
+    def wait(
+        self, signal: str, *, timeout: Union[Duration, datetime, None] = None
+    ) -> Optional[Signal[Any]]: ...
 
     def wait(
-        self, name: str, *, timeout: Union[Duration, datetime, None] = None
-    ) -> Optional[Signal]:
-        """Suspends the job until it has a signal with this name. Returns `None` after `timeout`."""
-        (step,) = self._number("wait", name)
-        return self._wait(
-            step,
-            timeout,
-            lambda stored: None if stored["state"] == "timed_out" else Signal(stored.get("result")),
-        )
+        self,
+        signal: Union[SignalDefinition[Any], str],
+        *,
+        timeout: Union[Duration, datetime, None] = None,
+    ) -> Any:
+        """Suspends the job until it has this signal. Returns `None` after `timeout`.
+
+        signal: a declared signal, or a name. With a name, the payload is JSON.
+        """
+        declared = SignalDefinition._of(signal)
+        return self._wait(self._number("wait", declared.name)[0], timeout, declared._payload)
 
     def call(
         self,
@@ -229,7 +322,11 @@ class Context(Steps):
         self._end(Suspended(_output.failure(JobRelease("snoozed", delay=delay, scope=scope), None)))
 
     def _step(
-        self, step: _Step, function: Callable[[], Any], codec: _codec.Codec, retry: Optional[Retry]
+        self,
+        step: _Step,
+        function: Callable[[], Any],
+        result: _values.Converter,
+        retry: Optional[Retry],
     ) -> Any:
         error = None
         if self._is_unfinished(step):
@@ -237,9 +334,8 @@ class Context(Steps):
                 started_at = monotonic()
                 reset = current_step.set(step["name"])
                 try:
-                    outcome = {
-                        "result": self._convert(step, codec.encode, Runtime.resolve(function()))
-                    }
+                    value = Bridge.call(function, lease=self._lease)
+                    outcome = {"result": self._convert(step, result.encode, value)}
                 except JobRelease as release:
                     self._end(Suspended(_output.failure(release, None)))
                 except Exception as raised:
@@ -253,17 +349,15 @@ class Context(Steps):
                     )
                 finally:
                     current_step.reset(reset)
-                self._record(
-                    [
-                        {
-                            **step,
-                            **outcome,
-                            "elapsed": f"{round((monotonic() - started_at) * 1_000)}ms",
-                        }
-                    ]
-                )
+                outcome["elapsed"] = f"{round((monotonic() - started_at) * 1_000)}ms"
+                if self._app._codec is not None and not error:
+                    outcome["result"] = self._encode_patiently(step, outcome["result"])
+                self._record([{**step, **outcome}])
                 if error and self._is_unfinished(step):
                     self._step_error = self._step_error or error
+                # To store a blocking function's result, the task may have ignored its cancellation.
+                if Bridge.IS_ASYNC and self.stopped:
+                    self.check()
         stored = self._stored[_identity(step)]
         if stored["state"] != "succeeded":
             # A pending step does not return from this.
@@ -276,11 +370,46 @@ class Context(Steps):
                     exc_info=error,
                 )
             raise StepFailed(stored) from error
-        return self._convert(step, codec.decode, stored.get("result"))
+        return self._result_of(stored, result)
+
+    def _encode_patiently(self, step: _Step, result: Any) -> Any:
+        """Retries the codec until the handler must stop. A new attempt would repeat the effect."""
+        failures = 0
+        while True:
+            try:
+                return encode_value(self._app._codec, result, self._lease)
+            except _values.ValidationError as error:
+                # No retry can fix the codec itself.
+                self._end(JobFailure(f"cannot store step {step['name']!r}: {error}"))
+            except Exception as error:
+                failures += 1
+                self._lease._logger.warning(
+                    "job %s: the codec cannot encode step %r, and is retried: %r",
+                    self.job.id,
+                    step["name"],
+                    error,
+                )
+            self._state.until(lambda: self.stopped, monotonic() + backoff(failures))
+            self.check()
+
+    def _result_of(self, stored: _Step, converter: _values.Converter, path: str = "result") -> Any:
+        value = decode_field(stored, "result")
+        if self._app._codec is not None and value is not None:
+            with self._state.lock:
+                self._active_steps += 1
+            try:
+                action = f"decode step {stored['name']!r}"
+                value = self._with_codec(action, decode_value, value)
+            finally:
+                self._leave_step()
+        return self._convert(stored, converter.decode, value, path)
 
     def _wait(
-        self, step: _Step, time: Union[Duration, datetime, None], read: Callable[[_Step], R]
-    ) -> R:
+        self,
+        step: _Step,
+        time: Union[Duration, datetime, None],
+        payload: Optional[_values.Converter],
+    ) -> Any:
         if self._is_unfinished(step):
             with self._active_step(step):
                 if isinstance(time, timedelta):
@@ -291,7 +420,10 @@ class Context(Steps):
                     else {"due" if isinstance(time, datetime) else "delay": time}
                 )
                 self._record([{**step, **_requests.to_wire(arguments)}])
-        return read((self._outcomes([step]))[0])
+        (stored,) = self._outcomes([step])
+        if payload is None or stored["state"] == "timed_out":
+            return None
+        return Signal(self._result_of(stored, payload, "payload"))
 
     def _call(
         self,
@@ -323,16 +455,17 @@ class Context(Steps):
                     job._new_job, options=options, omit=("key", "on_conflict", "dead_letters")
                 )
                 children = [self._convert(step, new_job, payload, "") for step, payload in new]
-                (self._app._enqueue(children, record) if children else record([]))
+                encode = partial(self._with_codec, "encode a child's payload", encode_value)
+                (submit(self._app, children, record, encode) if children else record([]))
 
-        def result_of(stored: _Step) -> Any:
-            return (
+        return read(
+            [
                 ChildFailed(stored)
                 if stored["state"] == "failed"
-                else self._convert(stored, job._result.decode, decode_field(stored, "result"))
-            )
-
-        return read([result_of(stored) for stored in self._outcomes([step for step, _ in calls])])
+                else self._result_of(stored, job._result)
+                for stored in self._outcomes([step for step, _ in calls])
+            ]
+        )
 
     def _number_calls(
         self, name: str, payloads: list[Any], options: CallOptions
@@ -366,7 +499,7 @@ class Context(Steps):
                 )
             )
         task = Runtime.current_task()
-        with self._lease._state.lock:
+        with self._state.lock:
             self._check()
             # A `finally` block may reach a step while the suspension is propagating.
             if self._suspended_at and (
@@ -391,7 +524,7 @@ class Context(Steps):
     @contextmanager
     def _active_step(self, step: _Step) -> Iterator[None]:
         """Admits a step that has not ended. The attempt's report waits for the block to end."""
-        with self._lease._state.lock:
+        with self._state.lock:
             self._check()
             # An async branch may have received `Suspended` as a value, and must not act on it.
             may_continue = (
@@ -414,9 +547,12 @@ class Context(Steps):
                 self._end(Stopped(self.stopped))
             raise
         finally:
-            with self._lease._state:
-                self._active_steps -= 1
-                self._progress_count += 1
+            self._leave_step()
+
+    def _leave_step(self) -> None:
+        with self._state:
+            self._active_steps -= 1
+            self._progress_count += 1
 
     def _check(self) -> None:
         """Raises the reason why no step may start, if there is one."""
@@ -446,8 +582,10 @@ class Context(Steps):
 
     def _wake(self) -> None:
         try:
+            path = _requests.resource_path("jobs", self.job.id, "/suspend")
+            body = {"token": self.token, **self._suspension.report[1]}
             with suppress(StaleLease):
-                self._lease._send("suspend", self._suspension.report[1])
+                self._client._request("POST", path, body, idempotent=True)
         except Exception as error:
             self._lease._logger.warning(
                 "job %s: cannot wake the job for a late step: %s", self.job.id, error
@@ -468,19 +606,19 @@ class Context(Steps):
         if any(step["state"] == "pending" for step in stored):
             linger = max(self._linger, _REPLAY_LINGER_SECONDS if self._unreached_step() else 0)
             self._until_idle(linger, lambda: self._active_steps or self._deferred_failures)
-            with self._lease._state:
+            with self._state:
                 self._check()
                 if not self._is_closed:
                     self._suspended_at = self._suspended_at or monotonic()
                 self._suspended_tasks.add(Runtime.current_task())
             raise self._suspension
         if any(step["state"] == "failed" for step in stored):
-            with self._lease._state.lock:
+            with self._state.lock:
                 self._deferred_failures += 1
             try:
                 self._until_idle(0, lambda: self._active_steps)
             finally:
-                with self._lease._state:
+                with self._state:
                     self._deferred_failures -= 1
                     self._progress_count += 1
         return stored
@@ -496,10 +634,10 @@ class Context(Steps):
         last_seen: Optional[int] = None
         try:
             while last_seen != self._progress_count and not is_over():
-                self._lease._state.until(lambda: is_over() or not is_busy())
+                self._state.until(lambda: is_over() or not is_busy())
                 last_seen = self._progress_count
                 time.sleep(0)
-                self._lease._state.until(is_over, monotonic() + seconds)
+                self._state.until(is_over, monotonic() + seconds)
                 if is_busy():
                     last_seen = None
         finally:
@@ -507,8 +645,9 @@ class Context(Steps):
                 self._check()
 
     def _record(self, steps: list[_Step]) -> None:
+        is_progress = "error" not in steps[0] and self._is_unfinished(steps[0])
         try:
-            response = self._lease._client._record_steps(self.job.id, self.token, steps)
+            response = self._client._record_steps(self.job.id, self.token, steps)
         except StaleLease:
             self._lease._lose()
             self._end(Stopped("lease_lost"))
@@ -516,22 +655,24 @@ class Context(Steps):
             message = f"cannot store step {steps[0]['name']!r}: {error.detail}"
             self._end(JobFailure(message, permanent=isinstance(error, InvalidRequest)))
         self._stored.update((_identity(step), step) for step in response["steps"])
+        if is_progress:
+            self._attempt = 1
         if response["cancel"]:
             self._lease._cancel()
 
     def _convert(
-        self, step: _Step, convert: _codec.Convert, value: Any, path: str = "result"
+        self, step: _Step, convert: _values.Convert, value: Any, path: str = "result"
     ) -> Any:
         try:
-            return _codec.at(path, convert, value)
-        except _codec.ValidationError as error:
+            return _values.at(path, convert, value)
+        except _values.ValidationError as error:
             self._end(
                 JobFailure(f"step {step['name']!r} does not fit its type: {error}", permanent=True)
             )
 
     def _end(self, ending: BaseException) -> NoReturn:
         """Ends the attempt, even if the handler catches this. A snooze has the least priority."""
-        with self._lease._state:
+        with self._state:
             if self._ending is None or (
                 isinstance(self._ending, Suspended) and not isinstance(ending, Suspended)
             ):
@@ -546,7 +687,7 @@ class Context(Steps):
         except BaseException as raised:
             error = first_error(raised)
         if self._active_steps:
-            self._lease._state.until(lambda: not self._active_steps or self.stopped)
+            self._state.until(lambda: not self._active_steps or self.stopped)
         # An async handler that has received `Suspended` as a value may fail because of that.
         error_overrides_suspension = isinstance(error, Exception) and (
             Runtime.BRANCHES_SHARE_THREADS or self._has_returned
@@ -583,20 +724,105 @@ class Context(Steps):
                 permanent=True,
             )
 
-    def _run(self, handler: Callable[[], R]) -> R:
-        if len(self._stored) < self.job.step_count:
-            for page in self._lease._client._pages(
-                _requests.resource_path("jobs", self.job.id, "/steps"), {}, 1_000
-            ):
-                self._stored.update((_identity(step), step) for step in page["steps"])
+    @classmethod
+    def _run_attempt(
+        cls,
+        job: JobDefinition[Any, Any],
+        lease: Any,
+        log: Callable[..., None],
+        progress: Callable[..., None],
+    ) -> Any:
+        reset = job_log.set(log)
         try:
-            result = self._settle(handler)
-            self._check_replay()
+            context = cls(job._app, lease, log, progress)
+            return context._run(partial(context._run_middleware, job))
+        finally:
+            job_log.reset(reset)
+
+    def _run_middleware(self, job: JobDefinition[Any, Any]) -> Any:
+        """Returns the encoded result.
+
+        Middleware sees plain values, and yet every error. So an error in decoding is raised only
+        by the innermost call, which also encodes the result in advance.
+        """
+        layers = self._app._execute_middleware
+        # The API returns an absent payload as empty text without a type.
+        is_absent = self.job.payload == "" and not self.job.content_type
+        payload = None if is_absent else self.job.payload
+        early_error: Optional[BaseException] = None
+        try:
+            self._load_steps()
+            payload = self._with_codec("decode the payload", decode_value, payload)
+        except BaseException as error:
+            early_error = error
+        # By the JSON text of the plain result, which middleware may change.
+        encoded: dict[bytes, Any] = {}
+
+        def handle(payload: Any) -> Any:
+            try:
+                if early_error:
+                    raise early_error
+                result = self._run_handler(job, payload)
+                if layers:
+                    stored = self._with_codec("encode the result", encode_value, result)
+                    _output.completion(stored)
+                    encoded[_requests.encode(result)] = stored
+                return result
+            except BaseException as error:
+                # Unlike the other stops, this is an error, which `except Exception` must catch.
+                if self.stopped == "timeout" and not isinstance(error, (Exception, Reported)):
+                    raise TimeoutError(f"the attempt took over {self.job.timeout}") from error
+                raise
+
+        run = chain(layers, handle, Bridge.IS_ASYNC, self, lease=self._lease)
+        result = run(payload)
+        if self._app._codec is None:
             return result
+        text = _requests.encode(_validate("result", _values.json_value, result))
+        if text in encoded:
+            return encoded[text]
+        return self._with_codec("encode the result", encode_value, result)
+
+    def _run_handler(self, job: JobDefinition[Any, Any], payload: Any) -> Any:
+        assert job.handler
+        self._handler_task = Runtime.current_task()
+        argument = _validate("payload", job._payload.decode, payload)
+        try:
+            result = self._settle(partial(job.handler, self, argument))
         except Suspended as suspended:
             if suspended is self._suspension:
                 self._check_replay()
             raise
+        self._check_replay()
+        return _validate("result", job._result.encode, result)
+
+    def _with_codec(
+        self, action: str, convert: Callable[[Optional[Codec], Any], Any], value: Any
+    ) -> Any:
+        """An error ends the attempt. A handler that caught it would leave the path of replays."""
+        try:
+            return convert(self._app._codec, value)
+        except Exception as error:
+            failure = JobFailure(f"the codec cannot {action}: {type(error).__name__}: {error}")
+            failure.__cause__ = error
+            self._end(failure)
+
+    def _load_steps(self) -> None:
+        if len(self._stored) < self.job.step_count:
+            for page in self._client._pages(
+                _requests.resource_path("jobs", self.job.id, "/steps"), {}, 1_000
+            ):
+                self._stored.update((_identity(step), step) for step in page["steps"])
+        # The retries of steps since the job last made progress were counted against those steps.
+        for step in reversed(self._stored.values()):
+            if step["kind"] != "run" or step["state"] == "succeeded":
+                break
+            retries = step.get("failures", 0) - (step["state"] == "failed")
+            self._attempt = max(1, self._attempt - retries)
+
+    def _run(self, handler: Callable[[], R]) -> R:
+        try:
+            return self._settle(handler)
         except Exception as error:
             cause = error if isinstance(error, StepFailed) else error.__cause__
             # Record the failure again, so that a retry of the job reopens it.
@@ -604,8 +830,15 @@ class Context(Steps):
                 self._record(cause._steps)
             raise
         finally:
-            with self._lease._state:
+            with self._state:
                 self._is_closed = True
+
+
+def _validate(path: str, convert: _values.Convert, value: Any) -> Any:
+    try:
+        return _values.at(path, convert, value)
+    except _values.ValidationError as error:
+        raise JobFailure(f"invalid {error}", permanent=True) from None
 
 
 def _all_succeeded(results: list[Any]) -> list[Any]:

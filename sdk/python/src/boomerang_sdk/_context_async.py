@@ -37,20 +37,35 @@ from typing import (
     overload,
 )
 
-from . import _codec, _output, _requests
-from ._concurrency import AsyncBackground, AsyncRuntime
-from ._framework import CallOptions, ChildFailed, Signal, StepFailed, current_step, first_error
+from . import _output, _requests, _values
+from ._bridge import AsyncBridge, chain
+from ._concurrency import AsyncBackground, AsyncMonitor, AsyncRuntime
+from ._framework import (
+    CallOptions,
+    ChildFailed,
+    Codec,
+    Deferred,
+    Signal,
+    SignalDefinition,
+    StepFailed,
+    current_step,
+    first_error,
+    job_log,
+)
 from ._lease_async import AsyncLease
 from ._output import JobFailure, JobRelease, Reported, Stopped, StopReason, Suspended
+from ._producer_async import decode_value_async, encode_value_async, submit_async
 from ._protocol import decode_field
+from ._retries import backoff
+from ._step_values import step_converter
 from ._times import Duration, duration_to_wire, to_seconds
 from .errors import BoomerangError, InvalidRequest, StaleLease
-from .models import NewJob, Retry
+from .models import Job, NewJob, Retry
 
 if TYPE_CHECKING:
     from typing_extensions import ParamSpec, Unpack
 
-    from ._app_async import AsyncApp, AsyncJobDefinition
+    from ._app import App, JobDefinition
 
     Arguments = ParamSpec("Arguments")
 
@@ -74,16 +89,32 @@ def _identity(step: _Step) -> tuple[str, str, int]:
 
 
 class AsyncSteps:
-    """Runs steps with one retry policy."""
+    """Runs steps with the options of `with_retry` and `with_result`."""
 
     _retry: Optional[Retry] = None
+    _result: Optional[_values.Converter] = None
     _context: Optional[AsyncContext] = None
+
+    def with_retry(self, retry: Retry) -> AsyncSteps:
+        """Returns an object whose `step` uses this retry policy instead of the job's."""
+        return self._with(_requests.check_options(retry, Retry), self._result)
+
+    def with_result(self, kind: Any) -> AsyncSteps:
+        """Returns an object whose `step` uses this type instead of the function's annotation."""
+        return self._with(self._retry, step_converter(kind))
+
+    def _with(self, retry: Optional[Retry], result: Optional[_values.Converter]) -> AsyncSteps:
+        steps = AsyncSteps()
+        steps._context = self._context or cast(AsyncContext, self)
+        steps._retry = retry
+        steps._result = result
+        return steps
 
     @overload
     def step(
         self,
         name: str,
-        function: Callable[Arguments, Awaitable[R]],
+        function: Callable[Arguments, Deferred[R]],
         /,
         *args: Arguments.args,
         **kwargs: Arguments.kwargs,
@@ -102,22 +133,24 @@ class AsyncSteps:
     def step(
         self,
         name: str,
-        function: Callable[Arguments, Union[Awaitable[R], R]],
+        function: Callable[Arguments, Any],
         /,
         *args: Arguments.args,
         **kwargs: Arguments.kwargs,
-    ) -> Coroutine[Any, Any, R]:
+    ) -> Any:
         """Calls `function` and stores its result, after which later attempts skip the call.
 
         If the function raises an error, a later attempt calls it again. Raises `StepFailed` once it
-        has no attempts left. Its return annotation gives the result's type. Without one, the result
-        must be JSON.
+        has no attempts left. A blocking function never runs on the event loop. A result that the
+        return annotation does not describe is stored with the name of its class.
         """
         context = self._context or cast(AsyncContext, self)
         (step,) = context._number("run", name)
-        return context._step(
-            step, partial(function, *args, **kwargs), _codec.annotated(function), self._retry
-        )
+        try:
+            result = self._result or step_converter(_values.annotation(function))
+        except TypeError as error:
+            context._end(JobFailure(f"step {name!r} did not run: {error}", permanent=True))
+        return context._step(step, partial(function, *args, **kwargs), result, self._retry)
 
 
 class AsyncContext(AsyncSteps):
@@ -127,16 +160,30 @@ class AsyncContext(AsyncSteps):
     order of concurrent branches varies between attempts, so only one of them may use a name.
     """
 
-    def __init__(self, app: AsyncApp, lease: AsyncLease) -> None:
-        self.job = lease.job
-        self.token = lease.token
+    def __init__(
+        self, app: App, lease: Any, log: Callable[..., None], progress: Callable[..., None]
+    ) -> None:
+        """`log` and `progress` are the lease's methods, for any thread."""
+        self.job: Job = lease.job
+        self.token: str = lease.token
         """The lease's fencing token."""
-        self.check = lease.check
-        self.log = lease.log
-        self.progress = lease.progress
+        self._log = log
+        self._progress = progress
         self._app = app
+        # The worker's lease may be of the other kind, so use only the methods that do not wait.
         self._lease = lease
-        self._stored = {_identity(step): step for step in lease._claim.get("steps", [])}
+        if isinstance(lease, AsyncLease):
+            self._client = lease._client
+            self._state = lease._state
+        else:
+            self._client = AsyncBridge.client(app.client)
+            self._state = AsyncMonitor()
+            lease._on_stop.append(self._state.wake)
+        self._stored: dict[tuple[str, str, int], _Step] = {
+            _identity(step): step for step in lease._claim.get("steps", [])
+        }
+        # The attempt's number, as it counts against the job's retry policy.
+        self._attempt = self.job.attempt
         # For each kind and name: how often it was used, and by which task.
         self._uses: dict[tuple[str, str], tuple[int, object]] = {}
         self._active_steps = 0
@@ -161,40 +208,65 @@ class AsyncContext(AsyncSteps):
     @property
     def stopped(self) -> Optional[StopReason]:
         """The reason that the handler must stop, or `None` while it may continue."""
-        return self._lease.stopped
+        return cast(Optional[StopReason], self._lease.stopped)
 
     @property
     def remaining(self) -> timedelta:
         """Time until the lease expires if no further heartbeat succeeds."""
-        return self._lease.remaining
+        return cast(timedelta, self._lease.remaining)
 
-    def with_retry(self, retry: Retry) -> AsyncSteps:
-        """Returns an object whose `step` uses this retry policy instead of the job's."""
-        steps = AsyncSteps()
-        steps._context = self
-        steps._retry = _requests.check_options(retry, Retry)
-        return steps
+    def check(self) -> None:
+        """Raises `Stopped` if the handler must stop."""
+        self._lease.check()
+
+    def log(self, line: str, *, stderr: bool = False) -> None:
+        """Appends a line to the job log without blocking."""
+        self._log(line, stderr=stderr)
+
+    def progress(self, value: Any) -> None:
+        """Reports progress, as JSON or bytes of up to 4 KiB, without blocking."""
+        # Validate and copy it on the caller's thread.
+        field = _output.encode_field("progress", value, _output.PROGRESS_BYTES_MAX)
+        self._progress(decode_field(field, "progress"))
+
+    def will_retry(self, error: BaseException) -> bool:
+        """For middleware: whether the job has another attempt if this one ends with `error`."""
+        if self.stopped == "cancelled" or (isinstance(error, JobFailure) and error.permanent):
+            return False
+        return self._step_error is not None or self._attempt < self.job.attempts_max
 
     def sleep(
         self, time: Union[Duration, datetime], *, name: str = "sleep"
     ) -> Coroutine[Any, Any, None]:
         """Suspends the job for a duration or until a time, without using a slot or an attempt."""
-        return self._wait(self._number("sleep", name)[0], time, lambda _: None)
+        return self._wait(self._number("sleep", name)[0], time, None)
+
+    @overload
+    def wait(
+        self, signal: SignalDefinition[R], *, timeout: Union[Duration, datetime, None] = None
+    ) -> Coroutine[Any, Any, Optional[Signal[R]]]: ...
+
+    @overload
+    def wait(
+        self, signal: str, *, timeout: Union[Duration, datetime, None] = None
+    ) -> Coroutine[Any, Any, Optional[Signal[Any]]]: ...
 
     def wait(
-        self, name: str, *, timeout: Union[Duration, datetime, None] = None
-    ) -> Coroutine[Any, Any, Optional[Signal]]:
-        """Suspends the job until it has a signal with this name. Returns `None` after `timeout`."""
-        (step,) = self._number("wait", name)
-        return self._wait(
-            step,
-            timeout,
-            lambda stored: None if stored["state"] == "timed_out" else Signal(stored.get("result")),
-        )
+        self,
+        signal: Union[SignalDefinition[Any], str],
+        *,
+        timeout: Union[Duration, datetime, None] = None,
+    ) -> Any:
+        """Suspends the job until it has this signal. Returns `None` after `timeout`.
+
+        signal: a declared signal, or a name. With a name, the payload is JSON.
+        """
+        declared = SignalDefinition._of(signal)
+        return self._wait(self._number("wait", declared.name)[0], timeout, declared._payload)
 
     def call(
         self,
-        job: AsyncJobDefinition[P, R],
+        job: JobDefinition[P, R],
         payload: P,
         *,
         name: Optional[str] = None,
@@ -215,7 +287,7 @@ class AsyncContext(AsyncSteps):
 
     def call_all(
         self,
-        job: AsyncJobDefinition[P, R],
+        job: JobDefinition[P, R],
         payloads: Iterable[P],
         *,
         name: Optional[str] = None,
@@ -231,7 +303,7 @@ class AsyncContext(AsyncSteps):
 
     def call_all_settled(
         self,
-        job: AsyncJobDefinition[P, R],
+        job: JobDefinition[P, R],
         payloads: Iterable[P],
         *,
         name: Optional[str] = None,
@@ -253,7 +325,11 @@ class AsyncContext(AsyncSteps):
         self._end(Suspended(_output.failure(JobRelease("snoozed", delay=delay, scope=scope), None)))
 
     async def _step(
-        self, step: _Step, function: Callable[[], Any], codec: _codec.Codec, retry: Optional[Retry]
+        self,
+        step: _Step,
+        function: Callable[[], Any],
+        result: _values.Converter,
+        retry: Optional[Retry],
     ) -> Any:
         error = None
         if self._is_unfinished(step):
@@ -261,11 +337,8 @@ class AsyncContext(AsyncSteps):
                 started_at = monotonic()
                 reset = current_step.set(step["name"])
                 try:
-                    outcome = {
-                        "result": self._convert(
-                            step, codec.encode, await AsyncRuntime.resolve(function())
-                        )
-                    }
+                    value = await AsyncBridge.call(function, lease=self._lease)
+                    outcome = {"result": self._convert(step, result.encode, value)}
                 except JobRelease as release:
                     self._end(Suspended(_output.failure(release, None)))
                 except Exception as raised:
@@ -279,17 +352,15 @@ class AsyncContext(AsyncSteps):
                     )
                 finally:
                     current_step.reset(reset)
-                await self._record(
-                    [
-                        {
-                            **step,
-                            **outcome,
-                            "elapsed": f"{round((monotonic() - started_at) * 1_000)}ms",
-                        }
-                    ]
-                )
+                outcome["elapsed"] = f"{round((monotonic() - started_at) * 1_000)}ms"
+                if self._app._codec is not None and not error:
+                    outcome["result"] = await self._encode_patiently(step, outcome["result"])
+                await self._record([{**step, **outcome}])
                 if error and self._is_unfinished(step):
                     self._step_error = self._step_error or error
+                # To store a blocking function's result, the task may have ignored its cancellation.
+                if AsyncBridge.IS_ASYNC and self.stopped:
+                    self.check()
         stored = self._stored[_identity(step)]
         if stored["state"] != "succeeded":
             # A pending step does not return from this.
@@ -302,11 +373,48 @@ class AsyncContext(AsyncSteps):
                     exc_info=error,
                 )
             raise StepFailed(stored) from error
-        return self._convert(step, codec.decode, stored.get("result"))
+        return await self._result_of(stored, result)
+
+    async def _encode_patiently(self, step: _Step, result: Any) -> Any:
+        """Retries the codec until the handler must stop. A new attempt would repeat the effect."""
+        failures = 0
+        while True:
+            try:
+                return await encode_value_async(self._app._codec, result, self._lease)
+            except _values.ValidationError as error:
+                # No retry can fix the codec itself.
+                self._end(JobFailure(f"cannot store step {step['name']!r}: {error}"))
+            except Exception as error:
+                failures += 1
+                self._lease._logger.warning(
+                    "job %s: the codec cannot encode step %r, and is retried: %r",
+                    self.job.id,
+                    step["name"],
+                    error,
+                )
+            await self._state.until(lambda: self.stopped, monotonic() + backoff(failures))
+            self.check()
+
+    async def _result_of(
+        self, stored: _Step, converter: _values.Converter, path: str = "result"
+    ) -> Any:
+        value = decode_field(stored, "result")
+        if self._app._codec is not None and value is not None:
+            with self._state.lock:
+                self._active_steps += 1
+            try:
+                action = f"decode step {stored['name']!r}"
+                value = await self._with_codec(action, decode_value_async, value)
+            finally:
+                self._leave_step()
+        return self._convert(stored, converter.decode, value, path)
 
     async def _wait(
-        self, step: _Step, time: Union[Duration, datetime, None], read: Callable[[_Step], R]
-    ) -> R:
+        self,
+        step: _Step,
+        time: Union[Duration, datetime, None],
+        payload: Optional[_values.Converter],
+    ) -> Any:
         if self._is_unfinished(step):
             with self._active_step(step):
                 if isinstance(time, timedelta):
@@ -317,11 +425,14 @@ class AsyncContext(AsyncSteps):
                     else {"due" if isinstance(time, datetime) else "delay": time}
                 )
                 await self._record([{**step, **_requests.to_wire(arguments)}])
-        return read((await self._outcomes([step]))[0])
+        (stored,) = await self._outcomes([step])
+        if payload is None or stored["state"] == "timed_out":
+            return None
+        return Signal(await self._result_of(stored, payload, "payload"))
 
     async def _call(
         self,
-        job: AsyncJobDefinition[Any, Any],
+        job: JobDefinition[Any, Any],
         calls: list[tuple[_Step, Any]],
         options: CallOptions,
         read: Callable[[list[Any]], R],
@@ -349,17 +460,18 @@ class AsyncContext(AsyncSteps):
                     job._new_job, options=options, omit=("key", "on_conflict", "dead_letters")
                 )
                 children = [self._convert(step, new_job, payload, "") for step, payload in new]
-                await (self._app._enqueue(children, record) if children else record([]))
-
-        def result_of(stored: _Step) -> Any:
-            return (
-                ChildFailed(stored)
-                if stored["state"] == "failed"
-                else self._convert(stored, job._result.decode, decode_field(stored, "result"))
-            )
+                encode = partial(self._with_codec, "encode a child's payload", encode_value_async)
+                await (
+                    submit_async(self._app, children, record, encode) if children else record([])
+                )
 
         return read(
-            [result_of(stored) for stored in await self._outcomes([step for step, _ in calls])]
+            [
+                ChildFailed(stored)
+                if stored["state"] == "failed"
+                else await self._result_of(stored, job._result)
+                for stored in await self._outcomes([step for step, _ in calls])
+            ]
         )
 
     def _number_calls(
@@ -394,7 +506,7 @@ class AsyncContext(AsyncSteps):
                 )
             )
         task = AsyncRuntime.current_task()
-        with self._lease._state.lock:
+        with self._state.lock:
             self._check()
             # A `finally` block may reach a step while the suspension is propagating.
             if self._suspended_at and (
@@ -419,7 +531,7 @@ class AsyncContext(AsyncSteps):
     @contextmanager
     def _active_step(self, step: _Step) -> Iterator[None]:
         """Admits a step that has not ended. The attempt's report waits for the block to end."""
-        with self._lease._state.lock:
+        with self._state.lock:
             self._check()
             # An async branch may have received `Suspended` as a value, and must not act on it.
             may_continue = (
@@ -443,9 +555,12 @@ class AsyncContext(AsyncSteps):
                 self._end(Stopped(self.stopped))
             raise
         finally:
-            with self._lease._state:
-                self._active_steps -= 1
-                self._progress_count += 1
+            self._leave_step()
+
+    def _leave_step(self) -> None:
+        with self._state:
+            self._active_steps -= 1
+            self._progress_count += 1
 
     def _check(self) -> None:
         """Raises the reason why no step may start, if there is one."""
@@ -475,8 +590,10 @@ class AsyncContext(AsyncSteps):
 
     async def _wake(self) -> None:
         try:
+            path = _requests.resource_path("jobs", self.job.id, "/suspend")
+            body = {"token": self.token, **self._suspension.report[1]}
             with suppress(StaleLease):
-                await self._lease._send("suspend", self._suspension.report[1])
+                await self._client._request("POST", path, body, idempotent=True)
         except Exception as error:
             self._lease._logger.warning(
                 "job %s: cannot wake the job for a late step: %s", self.job.id, error
@@ -497,19 +614,19 @@ class AsyncContext(AsyncSteps):
         if any(step["state"] == "pending" for step in stored):
             linger = max(self._linger, _REPLAY_LINGER_SECONDS if self._unreached_step() else 0)
             await self._until_idle(linger, lambda: self._active_steps or self._deferred_failures)
-            with self._lease._state:
+            with self._state:
                 self._check()
                 if not self._is_closed:
                     self._suspended_at = self._suspended_at or monotonic()
                 self._suspended_tasks.add(AsyncRuntime.current_task())
             raise self._suspension
         if any(step["state"] == "failed" for step in stored):
-            with self._lease._state.lock:
+            with self._state.lock:
                 self._deferred_failures += 1
             try:
                 await self._until_idle(0, lambda: self._active_steps)
             finally:
-                with self._lease._state:
+                with self._state:
                     self._deferred_failures -= 1
                     self._progress_count += 1
         return stored
@@ -525,10 +642,10 @@ class AsyncContext(AsyncSteps):
         last_seen: Optional[int] = None
         try:
             while last_seen != self._progress_count and not is_over():
-                await self._lease._state.until(lambda: is_over() or not is_busy())
+                await self._state.until(lambda: is_over() or not is_busy())
                 last_seen = self._progress_count
                 await asyncio.sleep(0)
-                await self._lease._state.until(is_over, monotonic() + seconds)
+                await self._state.until(is_over, monotonic() + seconds)
                 if is_busy():
                     last_seen = None
         finally:
@@ -536,8 +653,9 @@ class AsyncContext(AsyncSteps):
                 self._check()
 
     async def _record(self, steps: list[_Step]) -> None:
+        is_progress = "error" not in steps[0] and self._is_unfinished(steps[0])
         try:
-            response = await self._lease._client._record_steps(self.job.id, self.token, steps)
+            response = await self._client._record_steps(self.job.id, self.token, steps)
         except StaleLease:
             self._lease._lose()
             self._end(Stopped("lease_lost"))
@@ -545,22 +663,24 @@ class AsyncContext(AsyncSteps):
             message = f"cannot store step {steps[0]['name']!r}: {error.detail}"
             self._end(JobFailure(message, permanent=isinstance(error, InvalidRequest)))
         self._stored.update((_identity(step), step) for step in response["steps"])
+        if is_progress:
+            self._attempt = 1
         if response["cancel"]:
             self._lease._cancel()
 
     def _convert(
-        self, step: _Step, convert: _codec.Convert, value: Any, path: str = "result"
+        self, step: _Step, convert: _values.Convert, value: Any, path: str = "result"
     ) -> Any:
         try:
-            return _codec.at(path, convert, value)
-        except _codec.ValidationError as error:
+            return _values.at(path, convert, value)
+        except _values.ValidationError as error:
             self._end(
                 JobFailure(f"step {step['name']!r} does not fit its type: {error}", permanent=True)
             )
 
     def _end(self, ending: BaseException) -> NoReturn:
         """Ends the attempt, even if the handler catches this. A snooze has the least priority."""
-        with self._lease._state:
+        with self._state:
             if self._ending is None or (
                 isinstance(self._ending, Suspended) and not isinstance(ending, Suspended)
             ):
@@ -575,7 +695,7 @@ class AsyncContext(AsyncSteps):
         except BaseException as raised:
             error = first_error(raised)
         if self._active_steps:
-            await self._lease._state.until(lambda: not self._active_steps or self.stopped)
+            await self._state.until(lambda: not self._active_steps or self.stopped)
         # An async handler that has received `Suspended` as a value may fail because of that.
         error_overrides_suspension = isinstance(error, Exception) and (
             AsyncRuntime.BRANCHES_SHARE_THREADS or self._has_returned
@@ -612,20 +732,105 @@ class AsyncContext(AsyncSteps):
                 permanent=True,
             )
 
-    async def _run(self, handler: Callable[[], Awaitable[R]]) -> R:
-        if len(self._stored) < self.job.step_count:
-            async for page in self._lease._client._pages(
-                _requests.resource_path("jobs", self.job.id, "/steps"), {}, 1_000
-            ):
-                self._stored.update((_identity(step), step) for step in page["steps"])
+    @classmethod
+    async def _run_attempt(
+        cls,
+        job: JobDefinition[Any, Any],
+        lease: Any,
+        log: Callable[..., None],
+        progress: Callable[..., None],
+    ) -> Any:
+        reset = job_log.set(log)
         try:
-            result = await self._settle(handler)
-            self._check_replay()
+            context = cls(job._app, lease, log, progress)
+            return await context._run(partial(context._run_middleware, job))
+        finally:
+            job_log.reset(reset)
+
+    async def _run_middleware(self, job: JobDefinition[Any, Any]) -> Any:
+        """Returns the encoded result.
+
+        Middleware sees plain values, and yet every error. So an error in decoding is raised only
+        by the innermost call, which also encodes the result in advance.
+        """
+        layers = self._app._execute_middleware
+        # The API returns an absent payload as empty text without a type.
+        is_absent = self.job.payload == "" and not self.job.content_type
+        payload = None if is_absent else self.job.payload
+        early_error: Optional[BaseException] = None
+        try:
+            await self._load_steps()
+            payload = await self._with_codec("decode the payload", decode_value_async, payload)
+        except BaseException as error:
+            early_error = error
+        # By the JSON text of the plain result, which middleware may change.
+        encoded: dict[bytes, Any] = {}
+
+        async def handle(payload: Any) -> Any:
+            try:
+                if early_error:
+                    raise early_error
+                result = await self._run_handler(job, payload)
+                if layers:
+                    stored = await self._with_codec("encode the result", encode_value_async, result)
+                    _output.completion(stored)
+                    encoded[_requests.encode(result)] = stored
+                return result
+            except BaseException as error:
+                # Unlike the other stops, this is an error, which `except Exception` must catch.
+                if self.stopped == "timeout" and not isinstance(error, (Exception, Reported)):
+                    raise TimeoutError(f"the attempt took over {self.job.timeout}") from error
+                raise
+
+        run = chain(layers, handle, AsyncBridge.IS_ASYNC, self, lease=self._lease)
+        result = await run(payload)
+        if self._app._codec is None:
             return result
+        text = _requests.encode(_validate("result", _values.json_value, result))
+        if text in encoded:
+            return encoded[text]
+        return await self._with_codec("encode the result", encode_value_async, result)
+
+    async def _run_handler(self, job: JobDefinition[Any, Any], payload: Any) -> Any:
+        assert job.handler
+        self._handler_task = AsyncRuntime.current_task()
+        argument = _validate("payload", job._payload.decode, payload)
+        try:
+            result = await self._settle(partial(job.handler, self, argument))
         except Suspended as suspended:
             if suspended is self._suspension:
                 self._check_replay()
             raise
+        self._check_replay()
+        return _validate("result", job._result.encode, result)
+
+    async def _with_codec(
+        self, action: str, convert: Callable[[Optional[Codec], Any], Awaitable[Any]], value: Any
+    ) -> Any:
+        """An error ends the attempt. A handler that caught it would leave the path of replays."""
+        try:
+            return await convert(self._app._codec, value)
+        except Exception as error:
+            failure = JobFailure(f"the codec cannot {action}: {type(error).__name__}: {error}")
+            failure.__cause__ = error
+            self._end(failure)
+
+    async def _load_steps(self) -> None:
+        if len(self._stored) < self.job.step_count:
+            async for page in self._client._pages(
+                _requests.resource_path("jobs", self.job.id, "/steps"), {}, 1_000
+            ):
+                self._stored.update((_identity(step), step) for step in page["steps"])
+        # The retries of steps since the job last made progress were counted against those steps.
+        for step in reversed(self._stored.values()):
+            if step["kind"] != "run" or step["state"] == "succeeded":
+                break
+            retries = step.get("failures", 0) - (step["state"] == "failed")
+            self._attempt = max(1, self._attempt - retries)
+
+    async def _run(self, handler: Callable[[], Awaitable[R]]) -> R:
+        try:
+            return await self._settle(handler)
         except Exception as error:
             cause = error if isinstance(error, StepFailed) else error.__cause__
             # Record the failure again, so that a retry of the job reopens it.
@@ -633,8 +838,15 @@ class AsyncContext(AsyncSteps):
                 await self._record(cause._steps)
             raise
         finally:
-            with self._lease._state:
+            with self._state:
                 self._is_closed = True
+
+
+def _validate(path: str, convert: _values.Convert, value: Any) -> Any:
+    try:
+        return _values.at(path, convert, value)
+    except _values.ValidationError as error:
+        raise JobFailure(f"invalid {error}", permanent=True) from None
 
 
 def _all_succeeded(results: list[Any]) -> list[Any]:

@@ -7,13 +7,47 @@ import logging
 import os
 from contextvars import ContextVar
 from dataclasses import dataclass
-from typing import Any, Callable, Mapping, Optional, Sequence, TypedDict, Union
+from typing import (
+    Any,
+    Awaitable,
+    Callable,
+    Generic,
+    Mapping,
+    Optional,
+    Protocol,
+    Sequence,
+    TypedDict,
+    TypeVar,
+    Union,
+    runtime_checkable,
+)
 
+from . import _values
 from ._output import JobFailure
 from ._retries import log
 from ._times import Duration, Instant
 from .errors import BoomerangError
 from .models import Job, OnConflict, Resources, Retry
+
+T = TypeVar("T")
+
+JsonValue = Union[None, bool, int, float, str, list[Any], dict[str, Any]]
+# sdk/generate removes `Awaitable` from blocking modules, but keeps this.
+Deferred = Awaitable[T]
+
+
+@runtime_checkable
+class Codec(Protocol):
+    """Transforms JSON values before they are stored, for example to encrypt them.
+
+    The methods may do I/O, and may be `async`. They are not called for `None`. On a worker, an
+    exception is treated as transient.
+    """
+
+    def encode(self, value: Any, /) -> Any: ...
+
+    def decode(self, value: Any, /) -> Any:
+        """Also gets values that were never encoded, and should return those unchanged."""
 
 
 class _CommonOptions(TypedDict, total=False):
@@ -66,9 +100,22 @@ class WorkerOptions(TypedDict, total=False):
 
 
 @dataclass(frozen=True)
-class Signal:
-    payload: Any
-    """A JSON value."""
+class Signal(Generic[T]):
+    """A signal that has arrived."""
+
+    payload: T
+
+
+class SignalDefinition(Generic[T]):
+    """A declared signal, with the payload type `T`."""
+
+    def __init__(self, name: str, payload: Any) -> None:
+        self.name = name
+        self._payload = _values.converter(payload)
+
+    @staticmethod
+    def _of(signal: Union[SignalDefinition[Any], str]) -> SignalDefinition[Any]:
+        return signal if isinstance(signal, SignalDefinition) else SignalDefinition(signal, Any)
 
 
 class JobFailed(Exception):

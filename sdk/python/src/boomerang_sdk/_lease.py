@@ -63,6 +63,8 @@ class Lease:
         self._log = _output.LogBuffer()
         self._progress: dict[str, Any] = {}
         self._handler = Interruptible()
+        # Reach the parts of an app's handler that run on other threads.
+        self._on_stop: list[Callable[[], None]] = []
         self._started = self._finished = self._closed = False
         self._error: Optional[BaseException] = None
         self._stuck_at = math.inf
@@ -159,6 +161,8 @@ class Lease:
                 self.stopped = reason
                 self._stuck_at = monotonic() + _STUCK_AFTER
                 self._handler.interrupt()
+                for notify in self._on_stop:
+                    notify()
 
     def _stop_if_due(self) -> None:
         if monotonic() >= self._stop_at:

@@ -31,8 +31,8 @@ from time import monotonic, sleep
 from typing import Any, Callable, NoReturn, Optional, Sequence
 
 from . import _output
-from ._client import Boomerang
-from ._concurrency import AsyncExecutor, AsyncRuntime, Background, Executor, Runtime
+from ._app import App
+from ._concurrency import AsyncExecutor, Background, Executor
 from ._lease import Lease
 from ._lease_async import AsyncLease
 from ._retries import backoff, log
@@ -49,11 +49,11 @@ _WATCHDOG = """trap '' HUP INT TERM; read -r _; kill -s KILL -- "-$0" 2>/dev/nul
 _Key = tuple[str, str]
 
 
-def load_app(target: str) -> Any:
+def load_app(target: str) -> App:
     """Imports `module:attribute`, and sets up logging unless the module has."""
     module, _, attribute = target.partition(":")
     app = getattr(importlib.import_module(module), attribute or "app", None)
-    if not hasattr(app, "_handlers"):
+    if not isinstance(app, App):
         sys.exit(f"error: {target} is not an App: pass MODULE:VARIABLE, such as billing:app")
     set_up_logging()
     return app
@@ -139,7 +139,7 @@ class ProcessWorker(Worker):
 
     def __init__(
         self,
-        app: Any,
+        app: App,
         target: str,
         processes: int,
         kill_after: float,
@@ -149,12 +149,12 @@ class ProcessWorker(Worker):
         """concurrency: the number of jobs in each process."""
         template = app.worker()
         super().__init__(
-            Boomerang(**template._client._options),
+            app.client,
             dict.fromkeys(template._handlers, self._run_in_child),
             concurrency=processes * concurrency,
             **{"queues": template._queues, **options},
         )
-        self._registration.prepare = lambda: Runtime.resolve(template._registration.prepare())
+        self._registration.prepare = app.put_schedules
         self._target = target
         self._processes = processes
         self._jobs_per_child = concurrency
@@ -371,7 +371,7 @@ def serve(target: str, concurrency: int, *descriptors: int) -> None:
     for descriptor in descriptors:
         os.set_inheritable(descriptor, False)
     claims, calls = Connection(descriptors[0]), Connection(descriptors[1])
-    template = load_app(target).worker()
+    template = load_app(target)._preferred_worker()
     parent = _Parent(calls)
 
     def next_claim() -> Any:
@@ -385,7 +385,7 @@ def serve(target: str, concurrency: int, *descriptors: int) -> None:
 
     async def run_async(claim: Any) -> None:
         lease = _AsyncChildLease(parent, template._client, claim)
-        parent.stop_handlers[lease._key] = AsyncRuntime.from_any_thread(lease._stop)
+        parent.stop_handlers[lease._key] = lease._stop
         lease._report(await lease._run_handler(template._handlers))
 
     async def serve_async() -> None:

@@ -13,7 +13,6 @@ if TYPE_CHECKING:
     from typing_extensions import Unpack
 
     from ._app import JobDefinition
-    from ._app_async import AsyncJobDefinition
 
 
 class StepAction(StepJob, total=False):
@@ -27,7 +26,7 @@ class StepAction(StepJob, total=False):
 
     The response body becomes the step's output.
     """
-    handler: Union[str, JobDefinition[Any, Any], AsyncJobDefinition[Any, Any], Callable[..., Any]]
+    handler: Union[str, JobDefinition[Any, Any], Callable[..., Any]]
     """A handler name, an app's job, or a function, which the builder adds to `Workflow.handlers`.
 
     The handler's result becomes the step's output.

@@ -19,7 +19,6 @@ from importlib import metadata
 from typing import IO, TYPE_CHECKING, AsyncIterator, Iterator, Optional, Sequence
 
 from ._app import App
-from ._app_async import AsyncApp
 from ._client import Boomerang
 from ._client_async import AsyncBoomerang
 from ._framework import WorkerOptions
@@ -143,10 +142,6 @@ class DevNode:
 
         The worker is ready on entry, so an advance runs every job that becomes due.
         """
-        if not isinstance(app, App):
-            raise TypeError(
-                "serve needs an App: for an AsyncApp, use `async with node.serve_async(app)`"
-            )
         original = app.client
         app.client = self.client
         try:
@@ -163,14 +158,13 @@ class DevNode:
             app.client = original
 
     @asynccontextmanager
-    async def serve_async(
-        self, app: AsyncApp, **options: Unpack[WorkerOptions]
-    ) -> AsyncIterator[None]:
+    async def serve_async(self, app: App, **options: Unpack[WorkerOptions]) -> AsyncIterator[None]:
         """Like `serve`, on the running event loop. Advance the clock with `advance_async`."""
         original = app.client
+        app.client = self.client
         try:
-            async with self.async_client() as app.client:
-                worker = app.worker(**_WORKER_OPTIONS | options)
+            async with app.async_client:
+                worker = app.async_worker(**_WORKER_OPTIONS | options)
                 running = asyncio.create_task(worker.run())
                 try:
                     await worker.ready()

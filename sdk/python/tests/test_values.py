@@ -6,14 +6,17 @@ from datetime import date, datetime, timedelta, timezone
 from decimal import Decimal
 from enum import Enum
 from functools import partial, wraps
+from http import HTTPStatus
 from typing import Any, Literal, NewType, Optional, TypedDict, Union
 from uuid import UUID, uuid4
+from zoneinfo import ZoneInfo
 
 import pydantic
 import pytest
+from pydantic import SecretStr
 
 from boomerang_sdk import ValidationError
-from boomerang_sdk._codec import annotated, at, codec
+from boomerang_sdk._values import annotation, at, converter
 
 Sku = NewType("Sku", str)
 
@@ -29,6 +32,13 @@ class Address(TypedDict):
 class Customer(pydantic.BaseModel):
     id: UUID = pydantic.Field(alias="customerId")
     limits: list[Decimal] = []
+
+
+class Login(pydantic.BaseModel):
+    key: SecretStr
+    user: str = pydantic.Field(default="", serialization_alias="userName")
+    note: str = pydantic.Field(default="", exclude=True)
+    raw: bytes = b""
 
 
 @dataclass
@@ -49,6 +59,8 @@ class Order:
 ORDER = Order(
     datetime(2030, 1, 2, 3, 4, 5, 6, timezone.utc), [Line(Sku("tea"), Decimal("1.10"))], Color.RED
 )
+CIRCULAR: list[Any] = []
+CIRCULAR.append(CIRCULAR)
 CUSTOMER = Customer(customerId=uuid4(), limits=[Decimal("0.10")])
 
 
@@ -66,10 +78,11 @@ CUSTOMER = Customer(customerId=uuid4(), limits=[Decimal("0.10")])
         (Address, {"city": "Oslo"}),
         (Any, {"a": [1, 2.5, None, True]}),
         (dict, {"a": []}),
+        (Login, Login(key=SecretStr("sk-123"), user="ada")),
     ],
 )
 def test_value_survives_json(hint: Any, value: Any) -> None:
-    assert codec(hint).decode(json.loads(json.dumps(codec(hint).encode(value)))) == value
+    assert converter(hint).decode(json.loads(json.dumps(converter(hint).encode(value)))) == value
 
 
 @pytest.mark.parametrize(
@@ -100,11 +113,31 @@ def test_value_survives_json(hint: Any, value: Any) -> None:
         (Union[str, UUID], uuid4(), "payload: would be read as an earlier member"),
         (Any, {"a": [ORDER]}, "payload.a[0]: Order is not a JSON value"),
         (Any, {1: 2}, "payload: expected str keys"),
+        (Any, {"a": HTTPStatus.OK}, "payload.a: HTTPStatus is not a JSON value"),
+        (Address, {"city": "\ud800"}, "payload.city: UTF-8 cannot represent"),
+        (
+            Order,
+            {**vars(ORDER), "lines": tuple(ORDER.lines)},
+            "payload.lines: tuple would arrive as list",
+        ),
+        (
+            Order,
+            replace(ORDER, created=datetime.now(ZoneInfo("Europe/Oslo"))),
+            "payload.created: would lose its time zone",
+        ),
+        (
+            list[Login],
+            [Login(key=SecretStr("a"), note="b")],
+            "payload[0].note: would arrive with another value",
+        ),
+        (Login, Login(key=SecretStr("a"), raw=b"\xff"), "payload.raw: cannot be serialized"),
+        (dict[Union[int, str], int], {1: 1, "1": 2}, "payload.1: would"),
+        (Any, CIRCULAR, "payload: contains itself"),
     ],
 )
 def test_encoding_error_names_the_field(hint: Any, value: Any, message: str) -> None:
     with pytest.raises(ValidationError) as raised:
-        at("payload", codec(hint).encode, value)
+        at("payload", converter(hint).encode, value)
     assert str(raised.value).startswith(message)
 
 
@@ -119,7 +152,7 @@ def test_encoding_error_names_the_field(hint: Any, value: Any, message: str) -> 
 )
 def test_decoding_error_names_the_field(change: dict[str, Any], message: str) -> None:
     with pytest.raises(ValidationError) as raised:
-        at("payload", codec(Order).decode, {**codec(Order).encode(ORDER), **change})
+        at("payload", converter(Order).decode, {**converter(Order).encode(ORDER), **change})
     assert str(raised.value) == message
 
 
@@ -130,7 +163,7 @@ def test_decoding_accepts_other_producers() -> None:
         "color": "red",
         "new_field": 1,
     }
-    assert codec(Order).decode(wire) == ORDER
+    assert converter(Order).decode(wire) == ORDER
 
 
 def test_result_type_comes_from_the_annotation() -> None:
@@ -149,9 +182,9 @@ def test_result_type_comes_from_the_annotation() -> None:
         Finder().__call__,
         Order,
     ):
-        assert annotated(function) is codec(Order)
-    assert annotated(lambda: 1) is annotated(len) is codec(Any)
+        assert annotation(function) is Order
+    assert annotation(lambda: 1) is annotation(len) is Any
     with pytest.raises(TypeError, match="annotations of find: name 'NotImported'"):
-        annotated(find, "id")
+        annotation(find, "id")
     with pytest.raises(TypeError, match="complex.* cannot be stored as JSON"):
-        codec(list[complex])
+        converter(list[complex])

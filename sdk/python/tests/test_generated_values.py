@@ -1,0 +1,261 @@
+"""Generates types with their values. A value must arrive as it was sent, or be refused."""
+
+from __future__ import annotations
+
+import dataclasses
+import itertools
+import json
+import sys
+from collections import Counter, OrderedDict, defaultdict, deque
+from datetime import date, datetime, time, timedelta, timezone
+from decimal import Decimal
+from enum import Enum, Flag, IntEnum
+from pathlib import Path
+from types import GenericAlias
+from typing import Any, Callable, Generic, NamedTuple, Optional, TypeVar, Union
+from uuid import UUID
+from zoneinfo import ZoneInfo
+
+import pydantic
+import pytest
+from hypothesis import HealthCheck, given, settings, strategies as st
+from pydantic import BaseModel, Field, SecretBytes, SecretStr
+
+from boomerang_sdk import ValidationError, _requests, _step_values
+from boomerang_sdk._step_values import step_converter
+from boomerang_sdk._values import Converter, at, converter
+
+T = TypeVar("T")
+# A type, and a value for it.
+Case = tuple[Any, Any]
+NAMES = (f"Type{number}" for number in itertools.count())
+SETTINGS = settings(
+    max_examples=300, deadline=None, database=None, suppress_health_check=list(HealthCheck)
+)
+
+
+class Level(IntEnum):
+    LOW = 1
+
+
+class Color(str, Enum):
+    RED = "red"
+
+
+class Access(Flag):
+    READ = 1
+    WRITE = 2
+
+
+class Page(BaseModel, Generic[T]):
+    items: list[T]
+
+
+def case(hint: Any, values: st.SearchStrategy[Any]) -> st.SearchStrategy[Case]:
+    return st.tuples(st.just(hint), values)
+
+
+def model(hint: Any, field: Any = ..., **options: Any) -> Any:
+    return pydantic.create_model(next(NAMES), item=(hint, field), **options)
+
+
+def record(hint: Any, *more: Any) -> Any:
+    return dataclasses.make_dataclass(next(NAMES), [("item", hint), *more])
+
+
+def instance(kind: Any, value: Any) -> Case:
+    """Skips a model's validation, as an assignment to a field does."""
+    return kind, getattr(kind, "model_construct", kind)(item=value)
+
+
+def with_attribute(kind: Any, value: Any, name: str) -> Case:
+    _, result = instance(kind, value)
+    setattr(result, name, 1)
+    return kind, result
+
+
+def subclass(base: Any, value: Any) -> Case:
+    return base, instance(type(next(NAMES), (base,), {"__module__": __name__}), value)[1]
+
+
+def named_tuple(hint: Any) -> Any:
+    create: Any = NamedTuple
+    return create(next(NAMES), [("item", hint)])
+
+
+SERIALIZER = {"text": pydantic.field_serializer("item")(lambda self, value: "text")}
+OFFSETS = st.sampled_from([None, timezone.utc, timezone(timedelta(hours=5, minutes=30))])
+
+SUPPORTED_SCALARS = st.one_of(
+    case(type(None), st.none()),
+    case(bool, st.booleans()),
+    case(int, st.integers() | st.just(10**30)),
+    case(float, st.floats(allow_nan=False, allow_infinity=False)),
+    case(str, st.text() | st.just("**********")),
+    case(bytes, st.text().map(str.encode)),
+    case(Decimal, st.decimals(allow_nan=False, allow_infinity=False)),
+    case(UUID, st.uuids()),
+    case(date, st.dates()),
+    case(time, st.times().map(lambda value: value.replace(fold=0))),
+    case(datetime, st.datetimes(timezones=OFFSETS).map(lambda value: value.replace(fold=0))),
+    case(timedelta, st.timedeltas(timedelta(days=-10_000), timedelta(days=10_000))),
+    case(Path, st.sampled_from(["a/b", "/", "."]).map(Path)),
+    case(Level, st.just(Level.LOW)),
+    case(Color, st.just(Color.RED)),
+    case(Access, st.just(Access.READ | Access.WRITE)),
+    case(SecretStr, st.text().map(SecretStr)),
+    case(SecretBytes, st.text().map(lambda text: SecretBytes(text.encode()))),
+    case(set[int], st.sets(st.integers())),
+    case(dict[int, bool], st.dictionaries(st.integers(), st.booleans())),
+)
+SUPPORTED_WRAPPERS: list[Callable[[Any, Any], Case]] = [
+    lambda hint, value: (GenericAlias(list, hint), [value, value]),
+    lambda hint, value: (GenericAlias(tuple, (hint, int)), (value, 1)),
+    lambda hint, value: (GenericAlias(dict, (str, hint)), {"$type": value, "value": value}),
+    lambda hint, value: (Optional[hint], value),
+    lambda hint, value: instance(record(hint), value),
+    lambda hint, value: instance(named_tuple(hint), value),
+    lambda hint, value: instance(model(hint), value),
+    lambda hint, value: instance(model(hint, Field(alias="Item")), value),
+]
+
+# JSON changes these, but a step can store them.
+AWKWARD_SCALARS = st.one_of(
+    case(float, st.floats()),
+    case(Decimal, st.decimals(allow_nan=False)),
+    case(bytes, st.binary()),
+    case(SecretBytes, st.binary().map(SecretBytes)),
+    case(timedelta, st.timedeltas()),
+    case(datetime, st.datetimes(timezones=st.sampled_from([None, ZoneInfo("Europe/Oslo")]))),
+    case(date, st.datetimes()),
+    case(int, st.sampled_from([True, 1.0, Level.LOW])),
+    case(str, st.just(Color.RED)),
+    case(list[int], st.sampled_from([(1,), {1}, deque([1], 2)])),
+    case(dict[str, int], st.sampled_from([Counter("a"), OrderedDict(a=1), defaultdict(int, a=1)])),
+    case(dict[Union[int, str], int], st.just({1: 1, "1": 2})),
+    case(dict[Any, int], st.dictionaries(st.sampled_from([1, "1", None, (1,)]), st.just(1))),
+)
+AWKWARD_WRAPPERS: list[Callable[[Any, Any], Case]] = [
+    lambda hint, value: (Any, value),
+    lambda hint, value: (Union[str, float, list[Any], hint], value),
+    lambda hint, value: subclass(record(hint), value),
+    lambda hint, value: subclass(model(hint), value),
+    lambda hint, value: instance(model(hint, Field(None, serialization_alias="Item")), value),
+    lambda hint, value: instance(model(hint, Field(None, exclude=True)), value),
+    lambda hint, value: instance(model(hint, __validators__=SERIALIZER), value),
+    lambda hint, value: with_attribute(model(hint, _private=(int, 0)), value, "_private"),
+    lambda hint, value: with_attribute(record(hint), value, "undeclared"),
+    lambda hint, value: with_attribute(
+        record(hint, ("late", int, dataclasses.field(init=False, default=0))), value, "late"
+    ),
+]
+UNSTORABLE_SCALARS = st.one_of(
+    case(str, st.just("a\ud800")),
+    case(dict[str, int], st.just({"\ud800": 1})),
+    case(int, st.just(4_301).map(lambda digits: 10**digits)),
+    case(Any, st.builds(object)),
+)
+
+
+@st.composite
+def cases(draw: st.DrawFn, scalars: st.SearchStrategy[Case], wrappers: list[Any]) -> Case:
+    result = draw(scalars)
+    for index in draw(st.lists(st.integers(0, len(wrappers) - 1), max_size=3)):
+        result = wrappers[index](*result)
+    return result
+
+
+def fingerprint(value: Any) -> Any:
+    """Equal only for values that no program can tell apart, except by their identity."""
+    content: Any
+    if isinstance(value, BaseModel):
+        content = fingerprint([vars(value), value.__pydantic_private__])
+    elif dataclasses.is_dataclass(value):
+        content = fingerprint(vars(value))
+    elif isinstance(value, (SecretStr, SecretBytes)):
+        content = value.get_secret_value()
+    elif isinstance(value, dict):
+        content = sorted(repr(fingerprint(pair)) for pair in value.items())
+    elif isinstance(value, set):
+        content = sorted(value)
+    elif isinstance(value, (list, tuple)):
+        content = [fingerprint(item) for item in value]
+    elif isinstance(value, datetime):
+        zone = getattr(value.tzinfo, "key", None)
+        content = value.isoformat(), zone, value.fold if zone or not value.tzinfo else 0
+    else:
+        content = repr(value)
+    return type(value).__qualname__, content
+
+
+def transferred(convert: Converter, value: Any) -> Any:
+    text = _requests.encode(at("payload", convert.encode, value))
+    try:
+        return convert.decode(json.loads(text))
+    except ValidationError as error:
+        raise AssertionError("the sender must refuse the value") from error
+
+
+@SETTINGS
+@given(cases(SUPPORTED_SCALARS, SUPPORTED_WRAPPERS))
+def test_supported_value_arrives(case: Case) -> None:
+    hint, value = case
+    assert fingerprint(transferred(converter(hint), value)) == fingerprint(value)
+
+
+@SETTINGS
+@given(
+    cases(
+        st.one_of(SUPPORTED_SCALARS, AWKWARD_SCALARS, UNSTORABLE_SCALARS),
+        SUPPORTED_WRAPPERS + AWKWARD_WRAPPERS,
+    )
+)
+def test_any_value_arrives_or_is_refused(case: Case) -> None:
+    hint, value = case
+    try:
+        arrived = transferred(converter(hint), value)
+    except ValidationError as error:
+        assert str(error).startswith("payload")
+        return
+    assert fingerprint(arrived) == fingerprint(value)
+
+
+@SETTINGS
+@given(
+    cases(SUPPORTED_SCALARS | AWKWARD_SCALARS, SUPPORTED_WRAPPERS + AWKWARD_WRAPPERS), st.booleans()
+)
+def test_step_result_arrives_with_or_without_its_annotation(case: Case, is_hidden: bool) -> None:
+    hint, value = case
+    arrived = transferred(step_converter(Any if is_hidden else hint), value)
+    assert fingerprint(arrived) == fingerprint(value)
+
+
+def test_step_result_need_not_survive_its_constructor() -> None:
+    @dataclasses.dataclass
+    class Tags:
+        names: Any
+
+        def __post_init__(self) -> None:
+            self.names = self.names.split()
+
+    assert transferred(step_converter(Tags), Tags("a b")) == Tags("a b")
+
+
+def test_another_process_finds_the_type() -> None:
+    @dataclasses.dataclass
+    class Local:
+        level: Level
+
+    value = [Local(Level.LOW), Page[Path](items=[Path("a")])]
+    stored = step_converter(Any).encode(value)
+    _step_values._stored_types.clear()
+    assert step_converter(Any).decode(stored) == value
+
+
+@pytest.mark.parametrize("name", ["this:s", "os:system", "subprocess:Popen", "builtins:type"])
+@pytest.mark.parametrize("form", ["value", "items", "attributes"])
+def test_stored_name_cannot_import_or_call_code(name: str, form: str, tmp_path: Path) -> None:
+    command = ["touch", str(tmp_path / "file")]
+    with pytest.raises(ValidationError):
+        step_converter(Any).decode({"$type": name, form: {} if form == "attributes" else [command]})
+    assert "this" not in sys.modules and not list(tmp_path.iterdir())
