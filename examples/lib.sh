@@ -125,3 +125,13 @@ install_python() { # install_python [pip argument...]
 install_npm() {
     install_tool "example-${EXAMPLE##*/}" from_npm package.json
 }
+
+# Compiles the example into $TOOL/dist. TOOL must hold the packages in package.json.
+compile_typescript() {
+    # The SDK is not published, so build it from this repository.
+    sdk=$TOOL/node_modules/boomerang-sdk
+    tsc --project "$ROOT/sdk/typescript/tsconfig.build.json" --noCheck --outDir "$sdk/dist"
+    cp "$ROOT/sdk/typescript/package.json" "$sdk"
+    cp ./*.ts tsconfig.json "$TOOL"
+    tsc --project "$TOOL"
+}
