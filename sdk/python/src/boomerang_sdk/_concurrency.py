@@ -2,6 +2,9 @@
 
 Each pair has the same interface, so sdk/generate can derive the blocking code from the async code.
 A `deadline` is a `time.monotonic` value.
+
+Blocking primitives are looked up in their modules when they are needed, because gevent and eventlet
+may replace them after this module has been imported.
 """
 
 from __future__ import annotations
@@ -11,12 +14,12 @@ import contextvars
 import inspect
 import math
 import os
+import queue
 import threading
 import time
 from collections import deque
 from contextlib import nullcontext, suppress
 from functools import partial
-from queue import Empty, SimpleQueue
 from typing import Any, Callable, Coroutine, Optional
 
 _IDLE_THREAD_SECONDS = 10.0
@@ -210,7 +213,7 @@ class Promise:
     """Passes one value to one waiter. Only the first `set` has an effect."""
 
     def __init__(self) -> None:
-        self._values: SimpleQueue[Any] = SimpleQueue()
+        self._values: queue.SimpleQueue[Any] = queue.SimpleQueue()
         self.set = self._values.put
         self.get = self._values.get
 
@@ -329,25 +332,25 @@ class Executor:
 
     def __init__(self) -> None:
         # The inbox of each idle thread. Only atomic list operations are used, so it needs no lock.
-        self._idle: list[SimpleQueue[Any]] = []
+        self._idle: list[queue.SimpleQueue[Any]] = []
 
     def start(self, function: Callable[..., None], *arguments: object) -> None:
         try:
             inbox = self._idle.pop()
         except IndexError:
-            inbox = SimpleQueue()
+            inbox = queue.SimpleQueue()
             threading.Thread(
                 target=self._run, args=[inbox], name="boomerang-worker", daemon=True
             ).start()
         inbox.put((function, *arguments))
 
-    def _run(self, inbox: SimpleQueue[Any]) -> None:
+    def _run(self, inbox: queue.SimpleQueue[Any]) -> None:
         while True:
             try:
                 # A new context keeps one job's context variables from reaching the next job.
                 contextvars.Context().run(*inbox.get(timeout=_IDLE_THREAD_SECONDS))
                 self._idle.append(inbox)
-            except Empty:
+            except queue.Empty:
                 # If the inbox is not in the list, `start` has taken it and is about to fill it.
                 with suppress(ValueError):
                     self._idle.remove(inbox)
