@@ -4,6 +4,7 @@ import os
 import runpy
 from urllib.parse import urlsplit
 
+import boomerang_sdk.celery  # noqa: F401
 import kombu
 import pytest
 

@@ -1,4 +1,4 @@
-"""The application of test_celery.py. Each task appends a line to the file `runs` when it starts."""
+"""The application of the Celery tests. `record` starts by appending a line to the file `runs`."""
 
 import json
 import os
@@ -7,25 +7,29 @@ from pathlib import Path
 from typing import Any
 
 from celery import Celery
-from celery.bin.celery import main
+from celery.exceptions import Ignore
 from kombu import Exchange, Queue
+from kombu.common import Broadcast
 
 
-def create_app(url: str, queue: str) -> Any:
+def create_app(url: str, queue: str, **settings: Any) -> Any:
     app = Celery(set_as_current=False)
     app.conf.update(
-        broker_transport="boomerang_sdk.celery:Transport",
         broker_url=url,
+        control_exchange=queue,
+        event_exchange=f"{queue}.events",
         task_acks_late=True,
         task_default_queue=queue,
         task_queues=[
             Queue(queue),
             Queue(f"{queue}.video", Exchange(f"{queue}.media", "topic"), "video.#"),
+            Broadcast(f"{queue}.everyone"),
         ],
     )
+    app.conf.update(settings)
 
     @app.task(name="record", bind=True, shared=False)
-    def record(self: Any, name: str, retries: int = 0, wait_for: str = ".") -> None:
+    def record(self: Any, name: str, retries: int = 0, wait_for: str = ".") -> str:
         with open("runs", "a") as runs:
             runs.write(
                 json.dumps({"name": name, "at": time.time(), **self.request.delivery_info}) + "\n"
@@ -34,11 +38,19 @@ def create_app(url: str, queue: str) -> Any:
             raise self.retry(countdown=0.2)
         while not Path(wait_for).exists():
             time.sleep(0.01)
+        if name == "raises":
+            raise ValueError("out of stock")
+        if name == "ignored":
+            raise Ignore()
+        return name
+
+    @app.task(name="echo", shared=False)
+    def echo(value: Any) -> Any:
+        return value
 
     return app
 
 
-if __name__ == "__main__":
-    create_app(os.environ["TEST_BROKER"], os.environ["TEST_QUEUE"]).set_default()
-    # Unlike `Celery.start`, this exits with the worker's status.
-    main()
+if "TEST_APP" in os.environ:
+    app = create_app(**json.loads(os.environ["TEST_APP"]))
+    app.set_default()

@@ -3,80 +3,44 @@
 from __future__ import annotations
 
 import json
+import math
 import os
-import signal
+import random
 import ssl
 import subprocess
 import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing, suppress
+from contextlib import closing
+from datetime import datetime, timezone
 from pathlib import Path
 from typing import Any, Iterator
 
 import celery_app
 import pytest
-from kombu import Connection, Queue
+from celery_deployment import LEASE_SECONDS, Deployment, kill
+from kombu import Connection, Exchange, Queue
+from kombu.common import Broadcast
+from kombu.exceptions import OperationalError
 from node import ADMIN, PASSWORD, TIMEOUT, Cluster, environment, wait_until
 
-from boomerang_sdk import Boomerang, InvalidRequest, Job, MaybeDone, Unauthorized, Unreachable
-from boomerang_sdk.celery import Transport
+from boomerang_sdk import Boomerang, MaybeDone, Unauthorized, Unreachable
+from boomerang_sdk.celery import Transport, _broadcast
 
-LEASE_SECONDS = 3
-
-
-class Deployment(ExitStack):
-    """A Celery application with its own queue, and its workers."""
-
-    def __init__(self, urls: list[str], directory: Path) -> None:
-        super().__init__()
-        self.directory = directory
-        self.queue = directory.name
-        self.broker = ";".join(
-            url.replace("http://", f"boomerang://admin:{PASSWORD}@") for url in urls
-        )
-        self.app = self.enter_context(celery_app.create_app(self.broker, self.queue))
-        self.record = self.app.tasks["record"]
-        self.client = self.enter_context(Boomerang(urls, **ADMIN))
-        self.client.put_queue(self.queue, lease="10m")
-        (directory / "runs").touch()
-
-    def shorten_leases(self) -> None:
-        self.client.put_queue(self.queue, lease=f"{LEASE_SECONDS}s")
-
-    def start_worker(self, *flags: str) -> subprocess.Popen[bytes]:
-        command = [sys.executable, "-B", celery_app.__file__, "worker", "--logfile", "log", *flags]
-        variables = {**environment(""), "TEST_BROKER": self.broker, "TEST_QUEUE": self.queue}
-        with open(self.directory / "output", "a") as output:
-            worker = subprocess.Popen(
-                command, cwd=self.directory, env=variables, stdout=output, start_new_session=True
-            )
-        self.enter_context(worker)
-        self.callback(kill, worker)
-        return worker
-
-    def runs(self) -> list[Any]:
-        return [json.loads(line) for line in (self.directory / "runs").read_text().split("\n")[:-1]]
-
-    def names(self) -> list[str]:
-        return [run["name"] for run in self.runs()]
-
-    def jobs(self, **filter: Any) -> list[Job]:
-        conditions: Any = {"queue": self.queue, **filter}
-        return list(self.client.list_jobs(conditions))
-
-    def wait_for_successes(self, count: int) -> None:
-        wait_until(lambda: self.client.get_queue(self.queue).counts.succeeded == count)
+SOURCE_TREE = {"broker_transport": "boomerang_sdk.celery:Transport"}
 
 
-def kill(worker: subprocess.Popen[bytes]) -> None:
-    with suppress(ProcessLookupError):
-        os.killpg(worker.pid, signal.SIGKILL)
+def deploy(urls: list[str], directory: Path, **settings: Any) -> Deployment:
+    site = Deployment(urls, directory, **SOURCE_TREE, **settings)
+    site.environment["PYTHONPATH"] = os.pathsep.join(
+        [str(Path(__file__).parents[1] / "src"), str(Path(__file__).parent)]
+    )
+    return site
 
 
 @pytest.fixture
 def site(busy_node: str, tmp_path: Path) -> Iterator[Deployment]:
-    with Deployment([busy_node], tmp_path) as deployment:
+    with deploy([busy_node], tmp_path) as deployment:
         yield deployment
 
 
@@ -99,9 +63,7 @@ def test_default_worker_handles_priorities_delays_retries_and_routes(site: Deplo
 
     (waiting,) = site.jobs(label=f"task_id={tomorrow.id}")
     assert (waiting.name, waiting.state, waiting.last_attempt) == ("record", "scheduled", None)
-    assert json.loads(json.loads(site.client.get_job(waiting.id).payload)["body"])[0] == [
-        "tomorrow"
-    ]
+    assert json.loads(site.client.get_job(waiting.id).payload)["json"][0] == ["tomorrow"]
     assert site.app.control.purge() == 1
     worker.terminate()
     assert worker.wait(TIMEOUT) == 0
@@ -159,9 +121,9 @@ def test_drain_with_terminate_stops_worker(site: Deployment) -> None:
 
 
 def test_failover_loses_nothing(tmp_path: Path) -> None:
-    with closing(Cluster(3)) as cluster, Deployment(cluster.urls, tmp_path) as site:
+    with closing(Cluster(3)) as cluster, deploy(cluster.urls, tmp_path) as site:
         site.shorten_leases()
-        site.start_worker("--concurrency", "2")
+        site.start_worker("--concurrency", "2", "--hostname", "a@host")
         site.record.delay("first")
         site.wait_for_successes(1)
         with ThreadPoolExecutor(1) as thread:
@@ -178,21 +140,39 @@ def test_failover_loses_nothing(tmp_path: Path) -> None:
         site.wait_for_successes(len(sent))
         assert set(site.names()) == set(sent)
         assert len(site.jobs()) == len(sent)
+        wait_until(lambda: site.ping("a@host"))
 
 
 def test_repeated_publish_creates_one_job(
     site: Deployment, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     create_job = Boomerang.create_job
+    calls: list[object] = []
 
     def lose_response(*arguments: Any, **options: Any) -> None:
-        monkeypatch.undo()
-        create_job(*arguments, **options)
+        calls.append(create_job(*arguments, **options))
         raise MaybeDone("the response was lost")
 
     monkeypatch.setattr(Boomerang, "create_job", lose_response)
-    site.record.delay("once")
-    assert len(site.jobs()) == 1
+    with pytest.raises(OperationalError, match="the response was lost"):
+        site.record.apply_async(["once"], retry_policy={"max_retries": 4, "interval_max": 0})
+    assert (len(calls), len(site.jobs())) == (5, 1)
+
+
+def test_publish_does_not_wait_for_a_node_that_is_down(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with closing(Cluster(1)) as cluster, deploy(cluster.urls, tmp_path) as site:
+        site.record.delay("first")
+        cluster.run("kill 1")
+        sleeps: list[float] = []
+        with monkeypatch.context() as patch, pytest.raises(OperationalError):
+            patch.setattr(time, "sleep", sleeps.append)
+            site.record.apply_async(["lost"], retry=False)
+        assert not any(sleeps)
+        cluster.run("start")
+        site.record.delay("second")
+        assert len(site.jobs()) == 2
 
 
 def test_requeue_uses_no_attempt_and_rejects_become_dead_letters(site: Deployment) -> None:
@@ -209,19 +189,19 @@ def test_requeue_uses_no_attempt_and_rejects_become_dead_letters(site: Deploymen
 
 
 def test_unsupported_requests_raise(site: Deployment) -> None:
-    with pytest.raises(NotImplementedError, match="does not broadcast"):
-        site.app.control.revoke("id")
-    with pytest.raises(NotImplementedError, match="no temporary queues"):
-        site.app.control.inspect().ping()
+    with (
+        celery_app.create_app(
+            site.broker, site.queue, result_backend="rpc://", **SOURCE_TREE
+        ) as app,
+        pytest.raises(NotImplementedError, match="rpc://"),
+    ):
+        app.send_task("record")
     with pytest.raises(LookupError, match="no queue is bound"):
         site.record.apply_async(
             ["lost"], exchange=f"{site.queue}.media", routing_key="audio.encode"
         )
     with pytest.raises(Unauthorized):
         Connection(site.broker.replace(PASSWORD, "wrong"), transport=Transport).connect()
-    with pytest.raises(InvalidRequest, match="queue"), site.app.connection() as connection:
-        connection.default_channel.basic_consume("not a name", False, print, "tag")
-        connection.drain_events(timeout=TIMEOUT)
 
 
 def test_tls_api_key_and_namespace(certificate: Path) -> None:
@@ -247,6 +227,7 @@ def test_tls_api_key_and_namespace(certificate: Path) -> None:
             queue.put("hello")
             assert queue.get(timeout=TIMEOUT).payload == "hello"
             assert key not in connection.as_uri()
+        Connection(f"{url}?ssl_ca_certs={certificate}", transport=Transport).connect()
         with pytest.raises(Unreachable, match="CERTIFICATE_VERIFY_FAILED"):
             Connection(url, transport=Transport, ssl=True).connect()
 
@@ -268,7 +249,9 @@ def test_worker_exits_with_error_once_its_client_is_deleted(site: Deployment) ->
 
 def test_producer_role_publishes_one_message_to_two_queues(site: Deployment) -> None:
     site.client._request("PUT", "/v1/clients/sender", {"password": PASSWORD, "roles": ["producer"]})
-    with celery_app.create_app(site.broker.replace("admin:", "sender:"), site.queue) as app:
+    with celery_app.create_app(
+        site.broker.replace("admin:", "sender:"), site.queue, **SOURCE_TREE
+    ) as app:
         exchange = app.amqp.queues[f"{site.queue}.video"].exchange
         app.amqp.queues.add(Queue(f"{site.queue}.all", exchange, "#"))
         for _ in range(2):
@@ -306,3 +289,230 @@ def test_prefetch_count_is_raised_and_lowered(site: Deployment) -> None:
         site.wait_for_successes(3)
         connection.drain_events(timeout=TIMEOUT)
         assert (len(held), len(site.jobs(state="running"))) == (4, 1)
+
+
+def test_entry_point_does_not_import_the_sdk() -> None:
+    code = "import _boomerang_kombu, sys; assert 'boomerang_sdk' not in sys.modules"
+    subprocess.run([sys.executable, "-B", "-c", code], env=environment(""), check=True)
+
+
+def random_value(generator: random.Random, depth: int = 0) -> Any:
+    text = "".join(generator.choices('a"\\ \n\0я😀\udc80', k=generator.randrange(5)))
+    values = [text, 2**70, 0.1, -math.inf, None, b"\xff", datetime.now(timezone.utc)]
+    if depth < 3:
+        items = [random_value(generator, depth + 1) for _ in range(generator.randrange(4))]
+        values += [items, {f"{text}{index}": item for index, item in enumerate(items)}] * 3
+    return generator.choice(values)
+
+
+def test_messages_arrive_unchanged(site: Deployment) -> None:
+    generator = random.Random(0)
+    values = [random_value(generator) for _ in range(30)]
+    with site.app.connection() as connection, connection.SimpleQueue(site.queue) as queue:
+        for value in values:
+            queue.put([value], headers={"value": value})
+            message = queue.get(timeout=TIMEOUT)
+            assert (message.payload, message.headers) == ([value], {"value": value})
+            message.ack()
+        # Parsing would change the first two. The last exceeds the limit on a payload.
+        for body in ["[1.10]", '{"a": 1, "a": 2}', json.dumps(list(range(150_000)))]:
+            queue.put(body, content_type="application/json", content_encoding="utf-8")
+            message = queue.get(timeout=TIMEOUT)
+            assert message.body == body.encode()
+            message.ack()
+
+
+def test_text_is_stored_without_escapes(site: Deployment) -> None:
+    site.record.delay("я" * 80_000)
+    assert "я" * 80_000 in site.client.get_job(site.jobs()[0].id).payload
+
+
+def test_consumer_serves_many_queues_with_any_name(site: Deployment) -> None:
+    endings = ["{a}", "/17", "_17", " 17", "é", "è", "x" * 200, "x" * 201, *map(str, range(26))]
+    names = [f"{site.queue}{ending}" for ending in endings] + [f".{site.queue}"]
+    received: dict[str, str] = {}
+    with site.app.connection() as connection:
+        for name in names:
+            connection.Producer().publish(name, routing_key=name)
+
+            def receive(message: Any, name: str = name) -> None:
+                received[name] = message.payload
+
+            connection.default_channel.basic_consume(name, True, receive, name)
+        assert connection.default_channel.queue_declare(names[0]).message_count == 1
+        for name in names[1:3]:
+            assert connection.default_channel.queue_purge(name) == 1
+            connection.Producer().publish(name, routing_key=name)
+        while len(received) < len(names):
+            connection.drain_events(timeout=TIMEOUT)
+    assert received == {name: name for name in names}
+
+
+@pytest.mark.parametrize("acks_late", [True, False])
+def test_failed_task_is_a_failed_job(busy_node: str, tmp_path: Path, acks_late: bool) -> None:
+    with deploy([busy_node], tmp_path, task_acks_late=acks_late) as site:
+        raises = site.record.delay("raises", wait_for="go")
+        site.record.delay("retried", retries=1)
+        site.record.delay("ignored")
+        slow = site.record.apply_async(["slow"], {"wait_for": "never"}, time_limit=1)
+        site.start_worker("--concurrency", "2", "--hostname", "shop@host")
+        site.wait_for_successes(3 if acks_late else 5)
+        (tmp_path / "go").touch()
+        wait_until(lambda: len(site.jobs(state="failed")) == 2)
+        assert site.jobs(label=f"task_id={slow.id}", error="TimeLimitExceeded")
+        (failed,) = site.jobs(label=f"task_id={raises.id}", state="failed")
+        attempt = site.client.get_job(failed.id).last_attempt
+        assert attempt and attempt.worker_id.startswith("shop@host-")
+        assert (failed.name, attempt.error) == ("record", "ValueError: out of stock")
+        assert 'raise ValueError("out of stock")' in (attempt.stack or "")
+        assert site.names().count("raises") == 1
+
+        site.client.retry_job(failed.id)
+        wait_until(lambda: site.names().count("raises") == 2)
+
+
+def test_failure_before_the_early_acknowledgement_is_sent_counts_once(
+    busy_node: str, tmp_path: Path
+) -> None:
+    with deploy([busy_node], tmp_path, task_acks_late=False) as site:
+        site.record.delay("raises")
+        worker = site.start_worker("--pool", "solo")
+        wait_until(lambda: site.jobs(state="failed"))
+        worker.terminate()
+        assert worker.wait(TIMEOUT) == 0
+        assert [job.state for job in site.jobs() if job.state != "succeeded"] == ["failed"]
+        assert (tmp_path / "log").read_text().count("ERROR") == 1
+
+
+def test_released_failure_record_does_not_run_its_task(busy_node: str, tmp_path: Path) -> None:
+    with deploy([busy_node], tmp_path, task_acks_late=False) as site:
+        site.record.delay("raises", wait_for="go")
+        worker = site.start_worker("--concurrency", "1")
+        site.wait_for_successes(1)
+        worker.terminate()
+        wait_until(lambda: "Warm shutdown" in (tmp_path / "output").read_text())
+        (tmp_path / "go").touch()
+        assert worker.wait(TIMEOUT) == 0
+        (lease,) = site.client._request(
+            "POST", f"/v1/queues/{site.queue}/poll", {"worker_id": "other"}
+        )["leases"]
+        path = f"/v1/jobs/{lease['job']['id']}/release"
+        site.client._request("POST", path, {"token": lease["token"]})
+        with site.app.connection() as connection:
+            assert connection.default_channel.basic_get(site.queue) is None
+        assert len(site.jobs(state="failed", error="out of stock")) == 1
+
+
+def test_revoking_a_waiting_task_needs_no_worker(busy_node: str, tmp_path: Path) -> None:
+    with deploy([busy_node], tmp_path, result_backend=f"file://{tmp_path}") as site:
+        site.app.set_current()
+        revoked, kept = (site.record.apply_async(["a"], countdown=30 * 86_400) for _ in range(2))
+        site.client.create_job("foreign", queue=f"{site.queue}.x", labels={"task_id": revoked.id})
+        site.app.conf.task_send_sent_event = True
+        with site.app.connection() as connection:
+            events: list[Any] = []
+            queue = site.app.events.Receiver(connection).queue
+            connection.Consumer(queue, on_message=events.append).consume()
+            revoked.revoke()
+            connection.drain_events(timeout=TIMEOUT)
+        assert (events[0].payload["type"], events[0].payload["uuid"]) == (
+            "task-revoked",
+            revoked.id,
+        )
+        site.app.control.revoke(["unknown", "*"])
+        assert site.jobs(queue=f"{site.queue}.x", state="queued")
+        assert (revoked.state, kept.state) == ("REVOKED", "PENDING")
+        assert {job.labels["task_id"]: job.state for job in site.jobs()} == {
+            revoked.id: "cancelled",
+            kept.id: "scheduled",
+        }
+
+
+def test_remote_control_with_the_documented_roles(site: Deployment) -> None:
+    roles = {"password": PASSWORD, "roles": ["producer", "worker"]}
+    site.client._request("PUT", "/v1/clients/celery", roles)
+    site.broker = site.broker.replace("admin:", "celery:")
+    site.app.conf.broker_url = site.broker
+    commands = f"transient.{site.queue}.pidbox"
+    first = site.start_worker("--concurrency", "1", "--hostname", "a@host")
+    running = site.record.delay("running", wait_for="never")
+    wait_until(site.runs)
+    site.app.control.revoke(running.id, terminate=True)
+    wait_until(lambda: not site.jobs(state="running"))
+    second = site.start_worker("--pool", "solo", "--hostname", "b@host", mingle=True)
+    wait_until(lambda: site.ping("a@host", "b@host"))
+    inspect = site.app.control.inspect(["b@host"], timeout=TIMEOUT)
+    assert inspect.revoked() == {"b@host": [running.id]}
+
+    def traces() -> tuple[int, int]:
+        queues = site.client._request("GET", "/v1/queues")["queues"]
+        return len(queues), len(site.workers(f"transient.reply.{site.queue}.pidbox"))
+
+    queues, _ = traces()
+    sent = len(site.jobs(queue=commands))
+    for _ in range(5):
+        # Each thread has its own address for replies, as each process does.
+        with ThreadPoolExecutor(1) as thread:
+            assert thread.submit(inspect.ping).result() == {"b@host": {"ok": "pong"}}
+    assert traces() == (queues, 0)
+    assert len(site.jobs(queue=commands)) == sent + 5
+
+    site.record.apply_async(["everyone"], queue=f"{site.queue}.everyone")
+    wait_until(lambda: site.names().count("everyone") == 2)
+    site.app.control.shutdown()
+    assert (first.wait(TIMEOUT), second.wait(TIMEOUT)) == (0, 0)
+    assert site.workers(commands) == site.jobs(state="failed") == []
+
+
+def test_events_are_batched_and_routed(site: Deployment) -> None:
+    queue = f"transient.{site.queue}.events"
+
+    def send(count: int) -> None:
+        with site.app.connection() as connection, site.app.events.Dispatcher(connection) as events:
+            for index in range(count):
+                events.send("task-started", index=index)
+            events.send("worker-offline")
+
+    send(1)
+    assert site.jobs(queue=queue) == []
+    received: dict[str, list[Any]] = {"#": [], "worker.#": []}
+    with site.app.connection() as connection:
+        for pattern, events in received.items():
+            receiver = site.app.events.Receiver(connection, routing_key=pattern)
+            consumer = connection.Consumer(receiver.queue, no_ack=True)
+            consumer.register_callback(lambda body, _, events=events: events.append(body))
+            consumer.consume()
+        send(500)
+        while len(received["#"]) < 501 or not received["worker.#"]:
+            connection.drain_events(timeout=TIMEOUT)
+    assert [event.get("index") for event in received["#"]] == [*range(500), None]
+    assert [event["type"] for event in received["worker.#"]] == ["worker-offline"]
+    assert len(site.jobs(queue=queue)) < 100
+
+
+def test_large_broadcast_arrives_whole(site: Deployment) -> None:
+    body = random.Random(0).randbytes(600_000).hex()
+    received: list[Any] = []
+    with site.app.connection() as connection:
+        connection.Consumer(Broadcast(site.queue), on_message=received.append).consume()
+        connection.Producer().publish(body, exchange=Exchange(site.queue, "fanout"))
+        connection.drain_events(timeout=TIMEOUT)
+    assert [message.payload for message in received] == [body]
+
+
+def test_stuck_or_gone_listener_leaves_no_backlog_and_no_failure(
+    site: Deployment, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(_broadcast, "_EXPIRES_AFTER", "1s")
+    monkeypatch.setattr(_broadcast, "_INBOX_ITEMS_MAX", 0)
+    queue = f"transient.{site.queue}"
+    with site.app.connection() as connection:
+        producer = connection.Producer(exchange=Exchange(site.queue, "fanout"))
+        with connection.Consumer(Broadcast(site.queue), on_message=print):
+            for index in range(3):
+                producer.publish(index)
+            wait_until(lambda: not site.jobs(queue=queue, finished=False))
+        producer.publish("unheard")
+    assert [(job.state, job.dead_letter) for job in site.jobs(queue=queue)] == [
+        ("cancelled", None)
+    ] * 3

@@ -148,11 +148,12 @@ def step_failure(error: Exception, retry: Optional[Retry]) -> dict[str, Any]:
 
 
 def stack_of(error: BaseException) -> str:
-    # Keep the end of a long traceback, which has the innermost frames and the exception.
-    stack = "".join(traceback.format_exception(type(error), error, error.__traceback__)).encode(
-        errors="replace"
-    )[-_STACK_BYTES_MAX:]
-    return stack.decode(errors="ignore")
+    return stack_tail("".join(traceback.format_exception(type(error), error, error.__traceback__)))
+
+
+def stack_tail(stack: str) -> str:
+    """Keeps the end of a long traceback, which has the innermost frames and the exception."""
+    return stack.encode(errors="replace")[-_STACK_BYTES_MAX:].decode(errors="ignore")
 
 
 def _message(error: BaseException) -> str:

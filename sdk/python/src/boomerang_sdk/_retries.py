@@ -197,10 +197,13 @@ class Attempts:
         self.idempotent = idempotent
         self.backs_off = True
         """If false, the call fails when it would have to wait before a retry."""
+        self.waits_for_restart = True
+        """If false, the call fails as soon as no node accepts a connection."""
         self.claim: Optional[Claim] = None
         self.outcome_unknown = False
         self._attempt_timeout = attempt_timeout + wait
         self._failures = 0
+        self._unreachable: set[str] = set()
         self._redirects_left = _REDIRECTS_MAX if redirects else 0
 
     @property
@@ -234,6 +237,12 @@ class Attempts:
         is_down = isinstance(error, (Unreachable, NotLeader, MaybeDone))
         self.nodes.rotate_from(self.url, is_down=is_down)
         self._failures += 1
+        if isinstance(error, Unreachable) and not error.status:
+            self._unreachable.add(self.url)
+        else:
+            self._unreachable.discard(self.url)
+        if not self.waits_for_restart and len(self._unreachable) == len(self.nodes):
+            self.backs_off = False
         # Fall back to forwarding: a node may be able to reach a leader that this client cannot.
         self._redirects_left = 0
         # `Unreachable` has a status if it comes from a proxy, which may have other nodes.
