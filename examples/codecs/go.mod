@@ -1,4 +1,4 @@
-module example.com/boomerang-codecs
+module codecs
 
 go 1.25
 
