@@ -8,11 +8,13 @@
 
 use std::fs::File;
 use std::io::{self, Read};
+use std::ops::Range;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use rustix::fs::{Mode, OFlags};
+use rustix::fs::{AtFlags, Dir, Mode, OFlags};
+use rustix::process::geteuid;
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 
@@ -24,6 +26,10 @@ pub(super) const RESULT_VARIABLE: &str = "BOOMERANG_RESULT_FILE";
 const FILE_NAME: &str = "result.json";
 /// Room for the headers and padding of an archive with one file.
 const ARCHIVE_OVERHEAD_BYTES: usize = 32 << 10;
+/// How deeply a printed result may be nested. This bounds how often a byte is parsed.
+const DEPTH_MAX: usize = 256;
+/// How many files are removed from a result directory. A job that leaves more keeps the directory.
+const REMOVED_FILES_MAX: usize = 100;
 
 /// What a job has left in its result file.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -113,12 +119,20 @@ pub(super) async fn outcome(job: &Job, file: ResultFile, printed: Printed) -> Ou
         }
         (ResultFile::Unused, Printed::Nothing) => Outcome::Exited(0),
         (ResultFile::Unused, Printed::TooLarge) => {
-            let reason = too_large(RESULT_BYTES_MAX);
-            let note = format!("the job has no result, because the JSON that it printed {reason}");
-            job.stderr(format!("boomerang-worker: {note}\n").as_bytes()).await;
-            Outcome::ResultDropped(note)
+            dropped(job, &format!("the JSON that it printed {}", too_large(RESULT_BYTES_MAX))).await
+        }
+        (ResultFile::Unused, Printed::Unknown) => {
+            let reason =
+                format!("its output could not be read to the end; write it to ${RESULT_VARIABLE}");
+            dropped(job, &reason).await
         }
     }
+}
+
+async fn dropped(job: &Job, reason: &str) -> Outcome {
+    let note = format!("the job has no result, because {reason}");
+    job.stderr(format!("boomerang-worker: {note}\n").as_bytes()).await;
+    Outcome::ResultDropped(note)
 }
 
 /// The directory of one command's result file, which only the command's user can enter.
@@ -139,8 +153,13 @@ impl ResultDirectory {
                 path.display()
             )
         })?;
-        // If this fails, the worker cannot start a command as that user either, and says so.
-        let _ = std::os::unix::fs::lchown(&path, Some(uid), None);
+        // Only root can start a command as another user.
+        if geteuid().is_root()
+            && let Err(error) = std::os::unix::fs::lchown(&path, Some(uid), None)
+        {
+            let _ = std::fs::remove_dir(&path);
+            return Err(format!("cannot give the result directory to user {uid}: {error}"));
+        }
         Ok(Self { path, uid })
     }
 
@@ -157,7 +176,20 @@ impl ResultDirectory {
     }
 
     pub fn remove(&self) {
-        let _ = std::fs::remove_dir_all(&self.path);
+        let _ = self.remove_files();
+        let _ = std::fs::remove_dir(&self.path);
+    }
+
+    /// Follows no link and enters no subdirectory, so it removes only what the job itself could.
+    fn remove_files(&self) -> rustix::io::Result<()> {
+        let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+        let directory = rustix::fs::open(&self.path, flags, Mode::empty())?;
+        if rustix::fs::fstat(&directory)?.st_uid == self.uid {
+            for entry in Dir::read_from(&directory)?.take(REMOVED_FILES_MAX) {
+                let _ = rustix::fs::unlinkat(&directory, entry?.file_name(), AtFlags::empty());
+            }
+        }
+        Ok(())
     }
 }
 
@@ -192,82 +224,114 @@ pub(super) enum Printed {
     Nothing,
     Json(Bytes),
     TooLarge,
+    /// The output was not read to its end.
+    Unknown,
 }
 
-/// Finds the [`Printed`] value. It starts at the beginning of a line, and continues over the lines
-/// that are indented or start with a closing bracket.
+/// Finds the [`Printed`] value: JSON that starts at the beginning of a line, and ends at the end of
+/// the same or a later one. It matches brackets, and parses only the text between a matching pair.
 #[derive(Default)]
 pub(super) struct OutputScanner {
-    /// The start of the value or line that is being read. It stops growing once it is too large.
+    /// The latest output since the outermost open bracket. It holds enough for any result.
     text: Vec<u8>,
-    /// Whether `text` is the start of a value that the next line may continue.
-    is_open: bool,
-    /// Whether the last byte was not a line break.
-    is_inside_line: bool,
+    /// The offset of the next byte, counted from that bracket.
+    offset: usize,
+    /// For each open bracket, its offset if it starts a line.
+    open: Vec<Option<usize>>,
+    /// The offsets of a value that only whitespace has followed so far.
+    closed: Option<Range<usize>>,
+    state: ScanState,
     last: Printed,
+}
+
+#[derive(Clone, Copy, Default)]
+enum ScanState {
+    #[default]
+    LineStart,
+    Json,
+    String,
+    Escape,
+    /// The rest of the line is not JSON.
+    Text,
 }
 
 impl OutputScanner {
     pub fn push(&mut self, bytes: &[u8]) {
-        for part in bytes.split_inclusive(|byte| *byte == b'\n') {
-            if !self.is_inside_line {
-                self.start_line(part[0]);
+        for &byte in bytes {
+            self.state = self.next_state(byte);
+            if self.open.is_empty() && self.closed.is_none() {
+                self.text.clear();
+                self.offset = 0;
+                continue;
             }
-            let line = part.strip_suffix(b"\n");
-            let room = (RESULT_BYTES_MAX + 1).saturating_sub(self.text.len());
-            let text = line.unwrap_or(part);
-            self.text.extend_from_slice(&text[..text.len().min(room)]);
-            self.is_inside_line = line.is_none();
+            if self.text.len() == 2 * RESULT_BYTES_MAX {
+                self.text.drain(..RESULT_BYTES_MAX);
+            }
+            self.text.push(byte);
+            self.offset += 1;
         }
     }
 
-    fn start_line(&mut self, first_byte: u8) {
-        let is_closing = matches!(first_byte, b'}' | b']');
-        if self.is_open && (is_closing || matches!(first_byte, b' ' | b'\t')) {
-            self.text.push(b'\n');
-            self.text.truncate(RESULT_BYTES_MAX + 1);
-            self.is_open = !is_closing;
-        } else {
-            self.end_value();
-            self.is_open = matches!(first_byte, b'{' | b'[');
+    fn next_state(&mut self, byte: u8) -> ScanState {
+        match (self.state, byte) {
+            (ScanState::LineStart | ScanState::Json, b'\n') => {
+                self.end_line();
+                ScanState::LineStart
+            }
+            (ScanState::LineStart | ScanState::Json, _) => self.next_token_state(byte),
+            (_, b'\n') => {
+                self.open.clear();
+                ScanState::LineStart
+            }
+            (ScanState::String, b'"') => ScanState::Json,
+            (ScanState::String, b'\\') => ScanState::Escape,
+            (ScanState::String | ScanState::Escape, _) => ScanState::String,
+            (ScanState::Text, _) => ScanState::Text,
         }
     }
 
-    fn end_value(&mut self) {
-        if let Some(value) = first_value(&self.text) {
-            self.last = value;
+    /// Handles a byte outside a string.
+    fn next_token_state(&mut self, byte: u8) -> ScanState {
+        if byte.is_ascii_whitespace() {
+            return ScanState::Json;
         }
-        self.text.clear();
+        self.closed = None;
+        let starts_line = matches!(self.state, ScanState::LineStart);
+        match byte {
+            b'{' | b'[' if starts_line || !self.open.is_empty() => {
+                if self.open.len() == DEPTH_MAX {
+                    self.open.remove(0);
+                }
+                self.open.push(starts_line.then_some(self.offset));
+            }
+            _ if self.open.is_empty() => return ScanState::Text,
+            b'}' | b']' => {
+                self.closed = self.open.pop().flatten().map(|start| start..self.offset + 1)
+            }
+            b'"' => return ScanState::String,
+            _ if b"0123456789+-.,:Eaeflnrstu".contains(&byte) => {}
+            _ => return ScanState::Text,
+        }
+        ScanState::Json
+    }
+
+    /// An element of an array can be a value too, until the end of the array replaces it.
+    fn end_line(&mut self) {
+        let Some(range) = self.closed.take() else { return };
+        let text_offset = self.offset - self.text.len();
+        if range.len() > RESULT_BYTES_MAX || range.start < text_offset {
+            self.last = Printed::TooLarge;
+            return;
+        }
+        let value = &self.text[range.start - text_offset..range.end - text_offset];
+        if let ResultFile::Json(value) = ResultFile::parse(value, RESULT_BYTES_MAX) {
+            self.last = Printed::Json(value);
+        }
     }
 
     pub fn finish(mut self) -> Printed {
-        self.end_value();
+        self.end_line();
         self.last
-    }
-}
-
-/// The object or array with which `text` starts, if nothing follows it on its last line.
-fn first_value(text: &[u8]) -> Option<Printed> {
-    if !matches!(text, [b'{' | b'[', ..]) {
-        return None;
-    }
-    let mut values = serde_json::Deserializer::from_slice(text).into_iter::<IgnoredAny>();
-    match values.next()? {
-        Ok(_) => {
-            let (value, rest) = text.split_at(values.byte_offset());
-            let rest_of_line = rest.split(|byte| *byte == b'\n').next().unwrap_or_default();
-            rest_of_line.trim_ascii().is_empty().then(|| match value.len() {
-                ..=RESULT_BYTES_MAX => Printed::Json(Bytes::copy_from_slice(value)),
-                _ => Printed::TooLarge,
-            })
-        }
-        // `is_eof` alone would not recognize JSON that was cut inside a number.
-        Err(error) => {
-            let mut lines = text.split(|byte| *byte == b'\n');
-            let end = (lines.clone().count(), lines.next_back().map_or(0, <[u8]>::len));
-            let is_cut = error.is_eof() || (error.line(), error.column()) >= end;
-            (text.len() > RESULT_BYTES_MAX && is_cut).then_some(Printed::TooLarge)
-        }
     }
 }
 
@@ -282,17 +346,28 @@ mod tests {
     #[test]
     fn last_printed_value_is_found_in_any_format_and_chunks() {
         let logs =
-            ["[INFO] done", "{broken", "  indented [1]", "} else {", "", "[1] items", "plain"];
+            ["[INFO] done", "{broken", "  indented [1]", "} else {", "", "[1] items", "[", "{\""];
         for seed in boomerang_seed::rounds(100) {
             let rng = &mut seed.rng();
             let mut output = String::new();
             let mut expected = None;
             for _ in 0..rng.random_range(0..5) {
                 let length = *[0, 1, RESULT_BYTES_MAX - 30, RESULT_BYTES_MAX].choose(rng).unwrap();
-                let padding = "]".repeat(length + rng.random_range(0..30));
-                let values = [json!([padding]), json!({"a": [{}, -1.5], "b": padding}), json!([])];
+                let padding = "]".repeat(length) + &"\"\\".repeat(rng.random_range(0..8));
+                let values = [
+                    json!([[padding], {}]),
+                    json!({"a": [{}, -1.5, null], "b": padding}),
+                    json!([]),
+                ];
                 let value: &Value = values.choose(rng).unwrap();
-                let text = if rng.random() { format!("{value:#}") } else { value.to_string() };
+                let indented = format!("{value:#}");
+                let formats = [
+                    value.to_string(),
+                    indented.replace("  ", ""),
+                    indented.replace(",\n", ", ").replace("  ", ""),
+                    indented,
+                ];
+                let text = formats.choose(rng).unwrap().clone();
                 output += &format!("{text}\n");
                 expected = Some(text);
                 for _ in 0..rng.random_range(0..3) {

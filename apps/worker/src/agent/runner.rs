@@ -297,10 +297,15 @@ impl ProcessRunner {
         let _ = child.wait().await;
         // Use a timeout, because a process that escaped the job's process tree may still hold the
         // pipes open.
-        let results = tokio::time::timeout(log::APPEND_TIMEOUT, copy_tasks.join_all())
-            .await
-            .unwrap_or_default();
-        let printed = results.into_iter().flatten().next().unwrap_or_default();
+        let mut printed = Printed::Unknown;
+        let _ = tokio::time::timeout(log::APPEND_TIMEOUT, async {
+            while let Some(copied) = copy_tasks.join_next().await {
+                if let Ok(Some(found)) = copied {
+                    printed = found;
+                }
+            }
+        })
+        .await;
         let ExitReport { result_file, container_state, .. } = report.unwrap_or_default();
         Ok(Observed { outcome, printed, result_file, container_state })
     }
