@@ -183,6 +183,8 @@ pub struct JobRow {
     pub cancelled_by: Option<ClientId>,
     /// The number of the job's notification tasks.
     pub pending_notifications: u32,
+    /// The job that runs this one's `failure_handler`, until this one is retried.
+    pub failure_handler_job: Option<ItemId>,
     /// `None` until the job has a step or a signal.
     pub steps: Option<Box<JobSteps>>,
 }
@@ -329,12 +331,12 @@ impl JobRow {
         let attempt = self.last_attempt.as_ref();
         let expired;
         let (class, status) = match (self.state, attempt.map(|attempt| attempt.state)) {
-            (JobState::Cancelled, _) => (FailureClass::BadStatus, "was cancelled"),
             _ if self.is_expired => {
                 let limit = format_duration(self.spec.expires_after_ms);
                 expired = format!("did not succeed within {limit} of its due time");
                 (FailureClass::Expired, expired.as_str())
             }
+            (JobState::Cancelled, _) => (FailureClass::BadStatus, "was cancelled"),
             (_, Some(JobAttemptState::Expired)) => (FailureClass::Timeout, "lost its lease"),
             (_, Some(JobAttemptState::TimedOut)) => (FailureClass::Timeout, "timed out"),
             _ => (FailureClass::BadStatus, "failed"),

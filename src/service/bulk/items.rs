@@ -81,9 +81,10 @@ impl Items<'_> {
             }
             BulkResource::Jobs => {
                 let filter: ListJobsRequest = self.filter()?;
+                let names_handler = !filter.handler.is_empty();
                 let request = ListJobsRequest { limit, next_token, ..filter };
                 let page = self.call_as_leader(request).await?;
-                let jobs = page.jobs.into_iter().filter(|job| self.selects_job(job));
+                let jobs = page.jobs.into_iter().filter(|job| self.selects_job(job, names_handler));
                 Ok((jobs.map(|job| job.job_id).collect(), page.next_token))
             }
             BulkResource::Runs => {
@@ -150,15 +151,11 @@ impl Items<'_> {
         }
     }
 
-    fn selects_job(&self, job: &Job) -> bool {
+    fn selects_job(&self, job: &Job, names_handler: bool) -> bool {
         if self.change.spec.action != BulkAction::Retry {
-            // A cancellation must spare the failure handlers that it has started itself.
-            let is_new_failure_handler = job.failure_of.is_some()
-                && job.created_ms + CLOCK_SKEW_MS >= self.change.started_ms;
-            return job.may_control
-                && job.ended_ms == 0
-                && !job.cancelling
-                && !is_new_failure_handler;
+            // Failure handlers match the filter of the cancellation that has started them.
+            let is_spared = job.failure_of.is_some() && !names_handler;
+            return job.may_control && job.ended_ms == 0 && !job.cancelling && !is_spared;
         }
         // Once it has finished, such a job is retried only through its run or its parent.
         let has_run_or_parent = !job.run_id.is_empty() || !job.parent.is_empty();

@@ -844,7 +844,7 @@ async fn rejected_submission_creates_no_queue() {
 
 #[tokio::test(start_paused = true)]
 async fn expired_job_of_a_transient_queue_is_cancelled_and_soon_removed() {
-    let node = TestNode::start().await.with_all_shards().await;
+    let node = Fixture::start(QueueSettings::default()).await.test_node;
     let client = node.client();
     for (queue, expected) in [
         ("transient.pings", [Some(job::State::Cancelled), None]),

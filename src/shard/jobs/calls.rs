@@ -9,7 +9,7 @@
 //! submit their children in step order: each task waits until the one before it has submitted.
 //!
 //! A job that has ended cancels the children of its pending calls. Only once these have ended too
-//! does it notify its own waiter, and can it be removed.
+//! does it start its failure handler and notify its own waiter, and can it be removed.
 
 use boomerang_core::{Due, Headers, ItemId, JobState, Outcome, Policy, Tags};
 use boomerang_faults::Fault;
@@ -201,6 +201,7 @@ impl Shard<'_, '_> {
             wake(job, request, now_ms);
         }
         if job.state.has_ended() {
+            self.start_failure_handler(id, job)?;
             self.notify_job_waiter(id, job)?;
         }
         Ok(())

@@ -231,6 +231,7 @@ impl Shard<'_, '_> {
         }
         self.release_job_key(id, job, true)?;
         let is_discarded = job.spec.task.is_none()
+            && job.spec.failure_of.is_none()
             && job.spec.tags.labels().iter().any(|(key, _)| key == DISCARD_LABEL);
         // A workflow run holds the failures of its steps, and a job those of its children.
         if job.state == JobState::Failed

@@ -222,18 +222,22 @@ impl Shard<'_, '_> {
         self.store_job(id, job)
     }
 
-    /// Creates the job that runs the failure handler of a job that has just ended, if it needs one.
+    /// Creates the job that runs the failure handler of a job that has ended, if it needs one.
+    /// Call this when the job ends and when one of its calls does: the handler waits for the last.
     ///
     /// No limit rejects the new job: it takes the place of the one that has ended, and has no
-    /// failure handler itself.
+    /// failure handler itself. It needs no resources, because their lack may be why the job failed.
     pub(super) fn start_failure_handler(
         &mut self,
         failed_id: ItemId,
-        failed: &JobRow,
+        failed: &mut JobRow,
     ) -> Result<(), StoreError> {
         let handler = &failed.spec.failure_handler;
         let is_cancelled = failed.state == JobState::Cancelled;
-        if handler.is_empty() || is_cancelled && Fault::SkipFailureHandler.is_on() {
+        if handler.is_empty()
+            || failed.has_pending_calls()
+            || is_cancelled && Fault::SkipFailureHandler.is_on()
+        {
             return Ok(());
         }
         let Some(failure) = failed.failure() else { return Ok(()) };
@@ -247,8 +251,8 @@ impl Shard<'_, '_> {
             tags: failed.spec.tags.clone(),
             headers: failed.spec.headers.clone(),
             priority: failed.spec.priority,
-            resources: failed.spec.resources.clone(),
             lease_ms: failed.spec.lease_ms,
+            timeout_ms: failed.spec.timeout_ms,
             concurrency_key: failed.spec.concurrency_key.clone(),
             author: failed.spec.author,
             dead_letter: failed.spec.dead_letter.clone(),
@@ -264,6 +268,7 @@ impl Shard<'_, '_> {
         job.set_first_due(self.meta.now_ms);
         job.update_lane();
         self.activity_mut(partition)?.submitted += 1;
+        failed.failure_handler_job = Some(id);
         self.store_new_job(id, &mut job, input)
     }
 
@@ -460,6 +465,12 @@ impl Shard<'_, '_> {
         job: &mut JobRow,
         payload: Option<Bytes>,
     ) -> Result<(), StoreError> {
+        // The handler would undo what the retry does.
+        if let Some(handler_id) = job.failure_handler_job.take()
+            && let Some(mut handler_job) = self.job(handler_id)?
+        {
+            self.stop_job(handler_id, &mut handler_job, None)?;
+        }
         self.acquire_job_key(id, job)?;
         self.unindex_job(id, job)?;
         if let Some(steps) = job.steps.as_mut().filter(|_| job.state == JobState::Cancelled) {
@@ -640,6 +651,7 @@ fn new_job_row(
         dead_letter_id: None,
         cancelled_by: None,
         pending_notifications: 0,
+        failure_handler_job: None,
         steps: None,
     }
 }

@@ -317,13 +317,13 @@ impl TestShard {
     }
 
     /// Checks that a request has started the failure handler of each job that it has failed or
-    /// cancelled, once, and no other.
+    /// cancelled and left without children, once, and no other.
     fn check_failure_handlers(&self, before: &BTreeMap<ItemId, JobRow>) -> Result<(), String> {
         let jobs = self.jobs();
-        let was_unfinished = |id| before.get(id).is_some_and(|job| !job.state.has_ended());
+        let is_over = |job: &JobRow| job.failure().is_some() && !job.has_pending_calls();
         let expected: Vec<_> = jobs
             .iter()
-            .filter(|(id, job)| was_unfinished(*id) && job.failure().is_some())
+            .filter(|(id, job)| is_over(job) && before.get(id).is_some_and(|job| !is_over(job)))
             .filter(|(_, job)| !job.spec.failure_handler.is_empty())
             .map(|(id, job)| (*id, job.state == JobState::Cancelled, &job.spec.failure_handler))
             .collect();
@@ -336,6 +336,13 @@ impl TestShard {
         started.sort();
         if started != expected {
             return Err(format!("started the failure handlers {started:?}, not {expected:?}"));
+        }
+        for (id, job) in jobs.iter().filter(|(_, job)| !job.state.has_ended()) {
+            let handler_job = before.get(id).and_then(|job| jobs.get(&job.failure_handler_job?));
+            assert_eq!(job.failure_handler_job, None);
+            if handler_job.is_some_and(|job| !job.state.has_ended() && !job.cancelling) {
+                return Err(format!("the retry of {id} has not cancelled its failure handler"));
+            }
         }
         Ok(())
     }

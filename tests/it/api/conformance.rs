@@ -107,7 +107,7 @@ checks!(
     ALL => bulk_changes_match_exact_names,
     ALL => job_waits_for_a_signal,
     ALL => bulk_retry_skips_child_jobs,
-    ALL => bulk_cancel_spares_the_failure_handlers_that_it_starts,
+    ALL => bulk_cancel_spares_failure_handlers_unless_it_names_them,
     ALL => heartbeats_in_a_batch_are_independent,
     // The CLI pages by itself, and neither prints nor accepts a cursor.
     [Rest, Grpc, Tcp] => cursor_is_bound_to_its_filter,
@@ -410,7 +410,7 @@ async fn job_waits_for_a_signal(api: &Api) {
     api.fails(Signal(id, "paid", json!({})), "too_late").await;
 }
 
-async fn bulk_cancel_spares_the_failure_handlers_that_it_starts(api: &Api) {
+async fn bulk_cancel_spares_failure_handlers_unless_it_names_them(api: &Api) {
     if api.kind != Kind::Jobs {
         return;
     }
@@ -426,6 +426,8 @@ async fn bulk_cancel_spares_the_failure_handlers_that_it_starts(api: &Api) {
         &api.ok(Get(id(&page["jobs"][0]))).await,
         json!({"handler": "undo", "payload": {"n": 1}, "labels": {"a": "b"}, "failure_of": failure_of}),
     );
+    let by_name = json!({"filter": {"handler": "undo"}});
+    assert_fields(&api.bulk("cancel", by_name).await, json!({"done": 1}));
 }
 
 async fn heartbeats_in_a_batch_are_independent(api: &Api) {
