@@ -84,7 +84,12 @@ func codecLayer(next Handler, codec Codec) Handler {
 
 func (l *Lease) decodePayload(ctx context.Context, codec Codec) (err error) {
 	defer catchPanic(&err)
-	payload, err := applyCodec(ctx, codec, Codec.Decode, l.job.Payload)
+	decode := Codec.Decode
+	// A workflow builds a payload from encoded outputs. A failure handler may have a copy of it.
+	if l.job.Run != "" && l.job.Parent == "" || l.job.FailureOf != nil {
+		decode = decodeNested
+	}
+	payload, err := applyCodec(ctx, codec, decode, l.job.Payload)
 	if err != nil {
 		return fmt.Errorf("payload: %w", err)
 	}

@@ -295,3 +295,17 @@ func TestOnFailureRunsAfterFinalFailureAndCancellation(t *testing.T) {
 	elsewhere := Define[string, any](app, "elsewhere", nil, nil)
 	contains(t, panicOf(func() { job.OnFailure(elsewhere) }), "use the same queue")
 }
+
+func TestRejectedDelayFailsAttempt(t *testing.T) {
+	const delay = 9999 * 24 * time.Hour
+	cause := errors.New("rate limited")
+	for _, err := range []error{RetryAfter(cause, delay), Release(cause, delay, ReleaseScopeJob)} {
+		app, opts := newApp(t, Config{})
+		opts.Retry, opts.Lease = quickRetry(1), 2*time.Second
+		job := Define(app, "job", func(context.Context, int) (any, error) { return nil, err }, opts)
+		startApp(t, app, WorkerConfig{})
+		failure := errorOf(must(job.Enqueue(t.Context(), 1, nil)).Result(t.Context()))
+		contains(t, failure, "rejected the attempt's outcome (delay: ")
+		contains(t, failure, "): rate limited")
+	}
+}

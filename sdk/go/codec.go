@@ -5,6 +5,7 @@ import (
 	"context"
 	"encoding/json"
 	"fmt"
+	"reflect"
 	"slices"
 	"time"
 )
@@ -41,6 +42,44 @@ func applyCodec(ctx context.Context, codec Codec, method codecMethod, value Valu
 		return Value{}, fmt.Errorf("the codec failed: %w", err)
 	}
 	return Value{json: compact.Bytes()}, nil
+}
+
+// decodeNested is a codecMethod that decodes the outermost encoded parts of a value. Their contents
+// are plain already.
+func decodeNested(codec Codec, ctx context.Context, data json.RawMessage) (json.RawMessage, error) {
+	if string(data) == "null" {
+		return data, nil
+	}
+	decoded, err := codec.Decode(ctx, bytes.Clone(data))
+	if err != nil || !isSameJSON(data, decoded) {
+		return decoded, err
+	}
+	var fields map[string]json.RawMessage
+	var items []json.RawMessage
+	switch {
+	case json.Unmarshal(data, &fields) == nil:
+		for name, field := range fields {
+			if fields[name], err = decodeNested(codec, ctx, field); err != nil {
+				return nil, err
+			}
+		}
+		return json.Marshal(fields)
+	case json.Unmarshal(data, &items) == nil:
+		for i, item := range items {
+			if items[i], err = decodeNested(codec, ctx, item); err != nil {
+				return nil, err
+			}
+		}
+		return json.Marshal(items)
+	}
+	return data, nil
+}
+
+// isSameJSON ignores formatting, which a codec may change in a value that it passes through.
+func isSameJSON(a, b json.RawMessage) bool {
+	var x, y any
+	return bytes.Equal(a, b) ||
+		json.Unmarshal(a, &x) == nil && json.Unmarshal(b, &y) == nil && reflect.DeepEqual(x, y)
 }
 
 // applyCodec is not cancelled with ctx, which another goroutine's suspension may end.

@@ -201,3 +201,56 @@ func TestTimeoutEndsRetriesOfCodec(t *testing.T) {
 	handle := must(job.Enqueue(t.Context(), nil, nil))
 	contains(t, errorOf(handle.Result(t.Context())), "the store is down")
 }
+
+// wrapCodec also reformats the values that it passes through.
+type wrapCodec struct{}
+
+func (wrapCodec) Encode(_ context.Context, value json.RawMessage) (json.RawMessage, error) {
+	return json.Marshal(object{"wrapped": value})
+}
+
+func (wrapCodec) Decode(_ context.Context, value json.RawMessage) (json.RawMessage, error) {
+	var envelope struct{ Wrapped json.RawMessage }
+	if json.Unmarshal(value, &envelope) == nil && envelope.Wrapped != nil {
+		return envelope.Wrapped, nil
+	}
+	return json.MarshalIndent(value, "", " ")
+}
+
+func TestCodecDecodesOutputsInsideWorkflowPayload(t *testing.T) {
+	app, opts := newApp(t, Config{})
+	app.Codec = wrapCodec{}
+	// A plain value that looks encoded must not be decoded again.
+	Define(app, "quote", func(_ context.Context, item int) ([]map[string]int, error) {
+		return []map[string]int{{"wrapped": item}}, nil
+	}, opts)
+	seen := make(chan any, 2)
+	for _, name := range []string{"use", "give-up"} {
+		Define(app, name, func(_ context.Context, payload any) (any, error) {
+			seen <- payload
+			return nil, Permanent(errors.New("declined"))
+		}, opts)
+	}
+	job := StepJob{Queue: opts.Queue}
+	must(app.Client.PutWorkflow(t.Context(), opts.Queue, WorkflowDefinition{Steps: []StepDefinition{
+		{ID: "one", Handler: "quote", Job: job, Payload: 7},
+		{ID: "many", Handler: "quote", Job: job, ForEach: 2, Payload: "{{item}}"},
+		{
+			ID:      "use",
+			Handler: "use",
+			Job:     StepJob{Queue: opts.Queue, FailureHandler: "give-up"},
+			After:   []string{"one", "many"},
+			Payload: object{
+				"a":     object{"one": "{{steps.one.output}}"},
+				"many":  "{{steps.many.output}}",
+				"plain": []any{nil, 1},
+			},
+		},
+	}}, nil))
+	startApp(t, app, WorkerConfig{})
+	must(app.Client.CreateRun(t.Context(), NewRun{Workflow: opts.Queue}))
+	for range 2 {
+		equal(t, string(must(json.Marshal(<-seen))), `{"a":{"one":[{"wrapped":7}]},`+
+			`"many":[[{"wrapped":0}],[{"wrapped":1}]],"plain":[null,1]}`)
+	}
+}

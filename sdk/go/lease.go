@@ -259,7 +259,7 @@ func (l *Lease) uploadLog() {
 		l.log.chunks = l.log.chunks[count:]
 		l.mu.Unlock()
 		if l.Remaining() > 0 {
-			l.sendWithRetries("logs", body, nil)
+			_ = l.sendWithRetries("logs", body, nil)
 		}
 		l.mu.Lock()
 		for _, chunk := range body.Chunks {
@@ -340,11 +340,31 @@ func (l *Lease) finish(result Value, err error) {
 	l.worker.reports.add(struct{}{}, r)
 	if err := <-r.done; err != nil {
 		// Retry separately, so that one unavailable shard does not delay the other reports.
-		l.sendWithRetries(outcome, body, &r.ended)
+		if err := l.sendWithRetries(outcome, body, &r.ended); errors.Is(err, ErrInvalidRequest) {
+			outcome, end = "fail", rejectedReport(end, err)
+			_ = l.sendWithRetries(outcome, end, &r.ended)
+		}
 	}
 	l.logFailures(outcome, &end, r.ended.State)
 	l.close()
 	l.worker.update(func() { delete(l.worker.leases, l) })
+}
+
+// rejectedReport returns the failure to report instead of a report that the node finds invalid.
+func rejectedReport(end wireAttemptEnd, err error) wireAttemptEnd {
+	var rejection *Error
+	errors.As(err, &rejection)
+	text := fmt.Sprintf("the server rejected the attempt's outcome (%s)", rejection.Detail)
+	if end.Error != "" {
+		text += ": " + end.Error
+	}
+	return wireAttemptEnd{
+		Token:     end.Token,
+		Error:     truncate(text, errorBytesMax),
+		Retryable: end.Retryable,
+		Stack:     end.Stack,
+		LogTail:   end.LogTail,
+	}
 }
 
 func truncate(text string, bytesMax int) string {
@@ -478,15 +498,15 @@ func (l *Lease) stopOnRequest() {
 }
 
 // sendWithRetries retries transient errors until the lease expires.
-func (l *Lease) sendWithRetries(action string, body, result any) {
+func (l *Lease) sendWithRetries(action string, body, result any) error {
 	for failures := 1; ; failures++ {
 		err := l.send(action, body, result)
 		if err == nil || l.ctx.Err() != nil {
-			return
+			return err
 		}
 		if !isTransient(err) || l.Remaining() == 0 {
 			l.warn("job request failed, giving up", "request", action, "error", err)
-			return
+			return err
 		}
 		l.backOff(failures)
 	}

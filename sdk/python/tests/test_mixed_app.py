@@ -21,7 +21,7 @@ import pytest
 from node import TIMEOUT, wait_until
 from pydantic import BaseModel, SecretStr
 
-from boomerang_sdk import App, AsyncContext, Context, JobFailed, JobFailure, Workflow
+from boomerang_sdk import App, AsyncContext, Context, JobFailed, JobFailure, JobRelease, Workflow
 from boomerang_sdk._bridge import on_loop
 from boomerang_sdk.testing import DevNode
 
@@ -437,6 +437,61 @@ def test_replay_decodes_only_the_steps_that_it_reaches(dev: DevNode, queue: str)
         dev.advance("2h")
         job.result(timeout="1m")
     assert codec.decoded == ["removed", "kept", "kept"]
+
+
+def test_codec_decodes_outputs_inside_a_workflow_payload(
+    dev: DevNode, serve: Serve, queue: str
+) -> None:
+    class Wrap:
+        def encode(self, value: Any) -> Any:
+            return {"wrapped": value}
+
+        def decode(self, value: Any) -> Any:
+            is_wrapped = isinstance(value, dict) and "wrapped" in value
+            return value["wrapped"] if is_wrapped else json.loads(json.dumps(value))
+
+    app = App(codec=Wrap())
+    seen: list[Any] = []
+
+    @app.job(queue=queue)
+    def quote(ctx: Context, item: int) -> Any:
+        # A plain value that looks encoded must not be decoded again.
+        return [{"wrapped": item}]
+
+    @app.job(queue=queue)
+    def give_up(ctx: Context, payload: Any) -> None:
+        seen.append(payload)
+
+    @app.job(queue=queue)
+    def use(ctx: Context, payload: Any) -> None:
+        seen.append(payload)
+        raise JobFailure("declined", permanent=True)
+
+    flow = Workflow(queue)
+    one = flow.step("one", handler=quote, payload=7)
+    many = flow.step("many", handler=quote, for_each=2, payload="{{item}}")
+    payload = {"a": {"one": one.output()}, "many": many.output(), "plain": [None, 1]}
+    flow.step("use", handler=use, after=[one, many], payload=payload, failure_handler="give_up")
+    dev.client.put_workflow(flow)
+    with serve(app):
+        dev.client.create_run(queue)
+        wait_until(lambda: len(seen) == 2)
+    outputs = [[{"wrapped": item}] for item in (7, 0, 1)]
+    assert seen == [{"a": {"one": outputs[0]}, "many": outputs[1:], "plain": [None, 1]}] * 2
+
+
+@pytest.mark.parametrize("error", [JobFailure, JobRelease])
+def test_rejected_delay_fails_the_attempt(
+    dev: DevNode, serve: Serve, queue: str, error: Any
+) -> None:
+    app = App()
+
+    @app.job(queue=queue, retry={"attempts": 1}, lease="2s")
+    def work(ctx: Context, _: None) -> None:
+        raise error("rate limited", delay="9999d")
+
+    with serve(app), pytest.raises(JobFailed, match=r"rejected.*delay: .*limit.*: rate limited"):
+        work.enqueue(None).result(timeout="1m")
 
 
 def test_async_codec_lifts_the_limit_of_a_fan_out(dev: DevNode, queue: str) -> None:

@@ -1,6 +1,6 @@
 // The job framework: enqueues typed jobs, and runs their handlers on a `Worker`.
 import { Boomerang, type CallOptions, checkCall } from "./client.js";
-import { type Codec, applyCodec, applyCodecToAll } from "./codec.js";
+import { type Codec, applyCodec, applyCodecToAll, decodeNested } from "./codec.js";
 import { Attempt, type JobContext, type Submit, permanentFailure } from "./context.js";
 import {
   ENQUEUE_OPTIONS,
@@ -386,7 +386,10 @@ export class App {
       if (steps.length < job.stepCount) steps = await this.#readSteps(lease);
       // The server returns an absent payload as an empty string without a content type.
       const stored = job.payload === "" && !job.contentType ? null : (job.payload ?? null);
-      json = await applyCodec(this.codec, "decode", stored);
+      // A workflow builds a payload from encoded outputs. A failure handler may have a copy of it.
+      const isComposed = (job.run && !job.parent) || job.failureOf;
+      if (this.codec && isComposed) [json] = await decodeNested(this.codec, [stored]);
+      else json = await applyCodec(this.codec, "decode", stored);
     } catch (error) {
       loadFailure = { error };
     }

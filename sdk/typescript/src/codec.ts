@@ -1,4 +1,4 @@
-import { toJson } from "./schema.js";
+import { isEqual, toJson } from "./schema.js";
 
 /** Limits the calls that a codec gets at once for one `enqueueMany` or `callAll`. */
 const CONCURRENCY = 32;
@@ -53,4 +53,28 @@ export async function applyCodecToAll(
     converted.push(...(await Promise.all(group.map((item) => applyCodec(codec, direction, item)))));
   }
   return converted;
+}
+
+/** Decodes the outermost encoded parts of each value. Their contents are plain already. */
+export async function decodeNested(codec: Codec, values: unknown[]): Promise<unknown[]> {
+  // The codec may change its argument.
+  const texts = values.map((value) => (isContainer(value) ? JSON.stringify(value) : undefined));
+  const decoded = await applyCodecToAll(codec, "decode", values);
+  const parts = texts.flatMap((text, index) => {
+    const original = text && JSON.parse(text);
+    if (!original || !isEqual(original, decoded[index])) return [];
+    decoded[index] = original;
+    return Object.keys(original).map((name) => ({ holder: original, name }));
+  });
+  if (!parts.length) return decoded;
+  const plain = await decodeNested(
+    codec,
+    parts.map(({ holder, name }) => holder[name]),
+  );
+  parts.forEach(({ holder, name }, index) => (holder[name] = plain[index]));
+  return decoded;
+}
+
+function isContainer(value: unknown): boolean {
+  return typeof value === "object" && value !== null && !ArrayBuffer.isView(value);
 }

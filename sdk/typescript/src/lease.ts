@@ -1,5 +1,5 @@
 import { type Boomerang, OPENTELEMETRY, SEND } from "./client.js";
-import { LimitReached, StaleLease, isRetryable } from "./errors.js";
+import { InvalidRequest, LimitReached, StaleLease, isRetryable } from "./errors.js";
 import type { LogEntry, Logger } from "./log.js";
 import type { Job, JobState, JobStep } from "./models.js";
 import type { components } from "./openapi.js";
@@ -13,6 +13,7 @@ import {
   Stopped,
   encodeField,
   failureReport,
+  rejectedReport,
   successReport,
 } from "./output.js";
 import { pathTo } from "./requests.js";
@@ -136,7 +137,9 @@ export class ActiveLease implements Lease {
   #progress: object | undefined;
   /** Set by `wake`: the fields of a `suspend` request that make the job due again at once. */
   #wakeup: object | undefined;
-  #isReported = false;
+  /** The handler's outcome, once it has been queued. */
+  #report: Report | undefined;
+  #isReportReplaced = false;
   /** Why the attempt failed. `close` logs it, because only the server knows whether it is final. */
   #failure: { error: unknown } | undefined;
   /** Whether the handler has returned or thrown. */
@@ -242,7 +245,7 @@ export class ActiveLease implements Lease {
   /** Ends the job's suspension, and makes later attempts wait this long for their branches. */
   wake(lingerMs: number): void {
     this.#wakeup = { linger: `${Math.ceil(lingerMs)}ms` };
-    if (this.#isReported)
+    if (this.#report)
       this.#send("suspend", this.#wakeup).catch(
         (error) => error instanceof StaleLease || this.warn("request failed", error),
       );
@@ -306,14 +309,29 @@ export class ActiveLease implements Lease {
         flushDeadline,
       );
     }
-    if (this.#closed) return;
+    if (!this.#closed) this.#queueReport(report);
+  }
+
+  /** If the server finds the report invalid, reports a failure instead, once, and returns true. */
+  replaceReport(rejection: unknown): boolean {
+    if (!(rejection instanceof InvalidRequest) || this.#isReportReplaced || this.#closed)
+      return false;
+    this.#isReportReplaced = true;
+    const report = rejectedReport(this.#report!, rejection.detail);
+    const options = this.#failure && { cause: this.#failure.error };
+    this.#failure = { error: new Error(String(report.fields!["error"]), options) };
+    this.#queueReport(report);
+    return true;
+  }
+
+  #queueReport(report: Report): void {
     const fields = {
       token: this.token,
       log_tail: this.#log?.tail,
       ...report.fields,
       ...(report.outcome === "suspend" && this.#wakeup),
     };
-    this.#isReported = true;
+    this.#report = report;
     this.#context.report({
       lease: this,
       json: JSON.stringify({ job_id: this.job.id, outcome: report.outcome, report: fields }),

@@ -153,7 +153,7 @@ export function failureReport(error: unknown, stopped: StopReason | undefined): 
   const fail = (text: string, extra = {}): Report => ({
     outcome: "fail",
     fields: toWire({
-      error: wellFormed(text.slice(0, ERROR_CHARS_MAX)),
+      error: wellFormed(text.slice(0, ERROR_CHARS_MAX)) || "the handler threw an empty error",
       stack: stackOf(error),
       ...extra,
     }),
@@ -162,6 +162,16 @@ export function failureReport(error: unknown, stopped: StopReason | undefined): 
     return fail(error.message, { retryable: !error.permanent, delay: error.delay });
   if (stopped === "shutdown") return { outcome: "release" };
   return fail(stopped ? `stopped: ${stopped}` : String(error));
+}
+
+/** Returns the failure to report instead of a report that the server finds invalid. */
+export function rejectedReport({ fields = {} }: Report, reason: string): Report {
+  const { error, retryable, stack } = fields;
+  const text = `the server rejected the attempt's outcome (${reason})${error ? `: ${error}` : ""}`;
+  return {
+    outcome: "fail",
+    fields: { error: wellFormed(text.slice(0, ERROR_CHARS_MAX)), retryable, stack },
+  };
 }
 
 /** Buffers the unsent part of a job log, and keeps the log's tail for the final report. */

@@ -46,22 +46,35 @@ type Path = PropertyKey[];
 
 const UNSAFE_NUMBER = "a number beyond 2^53 can lose digits in JavaScript; send it as a string";
 
-/** Returns the schema's output for a JSON value. An absent value counts as `null`. */
+/**
+ * Returns the schema's output for a JSON value. An absent value counts as `null`. `undefined` is
+ * sent as `null`, so a schema that rejects `null` gets `undefined` instead.
+ */
 export function decode<Output>(
   schema: Schema<unknown, Output> | undefined,
   json: unknown,
   reject: Rejection,
+  mayBeUndefined = json === null || json === undefined,
 ): Output | Promise<Output> {
   // `JSON.parse` has already rounded such a number, so it is unknown which one was sent.
   const path = findUnsafeNumber(json);
   if (path) throw reject(describe({ message: UNSAFE_NUMBER, path }));
   if (!schema) return (json ?? null) as Output;
-  const unwrap = (validated: Validated<Output>) => {
-    if (validated.issues) throw reject(validated.issues.map(describe).join("; "));
-    return validated.value;
+  const validate = (
+    value: unknown,
+    onIssues: (issues: readonly Issue[]) => Output | Promise<Output>,
+  ) => {
+    const unwrap = (result: Validated<Output>) =>
+      result.issues ? onIssues(result.issues) : result.value;
+    const validated = schema["~standard"].validate(value);
+    return validated instanceof Promise ? validated.then(unwrap) : unwrap(validated);
   };
-  const validated = schema["~standard"].validate(json ?? null);
-  return validated instanceof Promise ? validated.then(unwrap) : unwrap(validated);
+  return validate(json ?? null, (issues) => {
+    const fail = () => {
+      throw reject(issues.map(describe).join("; "));
+    };
+    return mayBeUndefined ? validate(undefined, fail) : fail();
+  });
 }
 
 /** Returns a copy of `value`, which must be JSON or `undefined`. */
@@ -83,7 +96,7 @@ export async function encode(
 ): Promise<unknown> {
   if (!schema) return toJson(value, reject);
   const text = stringify(value, reject);
-  const received = await decode(schema, JSON.parse(text), reject);
+  const received = await decode(schema, JSON.parse(text), reject, value === undefined);
   const missing: Path[] = [];
   if (value !== undefined) compare(value, received, [], reject, (path) => missing.push(path));
   const ignored = missing.length ? await findUnread(schema, JSON.parse(text), missing) : undefined;
@@ -162,11 +175,12 @@ function keysOf(value: object): PropertyKey[] {
 }
 
 /** Compares classes, properties, and the contents that `toJSON` or an iterator reveals. */
-function isEqual(a: any, b: any): boolean {
+export function isEqual(a: any, b: any): boolean {
   if (typeOf(a) !== typeOf(b)) return false;
   if (typeof a !== "object" || a === null) return a === b || Object.is(a, b);
   const contents = (value: any) =>
-    value.toJSON?.() ?? (Symbol.iterator in value && !Array.isArray(value) ? [...value] : null);
+    (typeof value.toJSON === "function" ? value.toJSON() : null) ??
+    (Symbol.iterator in value && !Array.isArray(value) ? [...value] : null);
   return (
     [...keysOf(a), ...keysOf(b)].every((name) => isEqual(a[name], b[name])) &&
     isEqual(contents(a), contents(b))

@@ -462,6 +462,7 @@ export class Worker {
   }
 
   async #retryReport(report: PendingReport, error: unknown): Promise<void> {
+    if (report.lease.replaceReport(error)) return;
     if (await report.lease.awaitRetry(error, ++report.failures)) return this.#reports.add(report);
     this.#remove(report.lease);
     this.#notifyWaiters();

@@ -4,7 +4,14 @@ import { setImmediate as nextTurn } from "node:timers/promises";
 
 import { z } from "zod";
 
-import { type Codec, CodecError, defineJob, defineSignal } from "../src/node/index.js";
+import {
+  type Codec,
+  CodecError,
+  JobFailure,
+  Workflow,
+  defineJob,
+  defineSignal,
+} from "../src/node/index.js";
 import { node, setUp } from "./apps.js";
 import { eventually } from "./servers.js";
 
@@ -198,4 +205,38 @@ test("a codec must return JSON, and gets a large batch in groups", async (t) => 
   output = 1;
   assert.equal((await app.enqueueMany(job, Array(70).keys())).length, 70);
   assert.equal(activeMax, 32);
+});
+
+test("outputs inside a workflow's payload are decoded, also for a failure handler", async (t) => {
+  const codec: Codec = {
+    encode: (wrapped) => ({ wrapped }),
+    decode: (value: any) => value.wrapped ?? structuredClone(value),
+  };
+  const { app, queue, start } = setUp(t, { codec });
+  const seen: unknown[] = [];
+  // A plain value that looks encoded must not be decoded again.
+  const quote = (item: unknown) => [{ wrapped: item }];
+  app.job(defineJob<unknown, unknown>("quote", { queue }), (_, item) => quote(item));
+  app.job(defineJob<unknown>("give-up", { queue }), (_, payload) => void seen.push(payload));
+  app.job(defineJob<unknown>("use", { queue }), (_, payload) => {
+    seen.push(payload);
+    throw new JobFailure("declined", { permanent: true });
+  });
+  const flow = new Workflow(queue);
+  const one = flow.step("one", { queue, handler: "quote", payload: 7 });
+  const many = flow.step("many", { queue, handler: "quote", forEach: 2, payload: "{{item}}" });
+  const plain = { toJSON: [null, 1] };
+  flow.step("use", {
+    queue,
+    handler: "use",
+    failureHandler: "give-up",
+    after: [one, many],
+    payload: { a: { one: one.output() }, many: many.output(), plain },
+  });
+  await node.client.putWorkflow(flow);
+  await start();
+  await node.client.createRun({ workflow: queue });
+  await eventually(() => seen.length === 2);
+  const expected = { a: { one: quote(7) }, many: [0, 1].map(quote), plain };
+  assert.deepEqual(seen, [expected, expected]);
 });

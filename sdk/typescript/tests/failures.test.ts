@@ -10,6 +10,7 @@ import { z } from "zod";
 import {
   type JobContext,
   JobFailure,
+  JobRelease,
   type LogEntry,
   Worker,
   consoleLogger,
@@ -118,6 +119,27 @@ for (const { name, handler, error, isPermanent, payload, timeout } of FAILURES) 
     assert.equal((await job.get()).state, "failed");
   });
 }
+
+for (const Thrown of [JobFailure, JobRelease]) {
+  test(`a ${Thrown.name} whose delay the server rejects fails the attempt`, async (t) => {
+    const { entries, create } = await observe(t, () => {
+      throw new Thrown("rate limited", { delay: "9999d" });
+    });
+    const job = await create();
+    const error = /rejected.*delay: .*limit.*: rate limited/;
+    await assert.rejects(job.result({ timeout: "10s" }), error);
+    await eventually(() => entries.at(-1)?.level === "error");
+    assert.equal(entries.slice(1).length, 2);
+    for (const entry of entries.slice(1)) assert.match(String(entry.error), error);
+  });
+}
+
+test("an empty error is reported as such", async (t) => {
+  for (const error of ["", new JobFailure("")]) {
+    const { create } = await observe(t, () => Promise.reject(error));
+    await assert.rejects((await create()).result(), /threw an empty error/);
+  }
+});
 
 test("a step failure that the handler survives is a warning", async (t) => {
   const { entries, errors, create } = await observe(t, ({ step }) =>

@@ -221,3 +221,21 @@ test("after its schema is corrected, a step does not repeat its effect", async (
   await node.client.retryJob(job.id);
   assert.deepEqual(await job.result(), { id: 1, fee: 2 });
 });
+
+test("a schema that accepts undefined receives it, and still refuses null", async (t) => {
+  const optional = z.string().optional();
+  const schemas: Schema[] = [z.void(), optional, optional.refine(async () => true)];
+  for (const schema of schemas) {
+    const { app, queue, start } = setUp(t);
+    const definition = defineJob("main", { queue, payload: schema, result: schema });
+    const seen: unknown[] = [];
+    app.job(definition, async ({ step }, payload) => {
+      seen.push(payload, await step("a", () => undefined, { result: schema }));
+    });
+    await start();
+    assert.equal(await (await app.enqueue(definition, undefined)).result(), undefined);
+    assert.deepEqual(seen, [undefined, undefined]);
+    await assert.rejects(transmit(schema, null), /null/);
+  }
+  await assert.rejects(transmit(z.string(), undefined), /expected string/i);
+});

@@ -183,9 +183,14 @@ test("an invalid report does not lose the others", async (t) => {
   const parts = [await server.next(), await server.next()];
   assert.deepEqual(parts.map(reportedIds), [["a"], ["b"]]);
   parts[0]!.reject("invalid_request");
+  const replacement = await server.next();
+  assert.deepEqual(reportedIds(replacement), ["a"]);
+  // The failure that replaces an invalid report is not replaced in turn.
+  replacement.reject("invalid_request");
   acknowledge(parts[1]!);
   await server.next();
-  assert.deepEqual(errors, ["a invalid_request"]);
+  // The second entry is the failed attempt, whose error has no code.
+  assert.deepEqual(errors, ["a invalid_request", "a undefined"]);
 });
 
 test("a stopping worker claims nothing, and releases the jobs of a claim in flight", async (t) => {

@@ -53,7 +53,12 @@ from ._framework import (
 )
 from ._lease import Lease
 from ._output import JobFailure, JobRelease, Reported, Stopped, StopReason, Suspended
-from ._producer import decode_value, encode_value, submit
+from ._producer import (
+    decode_nested,
+    decode_value,
+    encode_value,
+    submit,
+)
 from ._protocol import decode_field
 from ._retries import backoff
 from ._step_values import step_converter
@@ -749,10 +754,13 @@ class Context(Steps):
         # The API returns an absent payload as empty text without a type.
         is_absent = self.job.payload == "" and not self.job.content_type
         payload = None if is_absent else self.job.payload
+        # A workflow builds a payload from encoded outputs. A failure handler may have a copy of it.
+        is_composed = (self.job.run and not self.job.parent) or self.job.failure_of
+        decode = decode_nested if is_composed else decode_value
         early_error: Optional[BaseException] = None
         try:
             self._load_steps()
-            payload = self._with_codec("decode the payload", decode_value, payload)
+            payload = self._with_codec("decode the payload", decode, payload)
         except BaseException as error:
             early_error = error
         # By the JSON text of the plain result, which middleware may change.

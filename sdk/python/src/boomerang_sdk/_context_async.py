@@ -54,7 +54,12 @@ from ._framework import (
 )
 from ._lease_async import AsyncLease
 from ._output import JobFailure, JobRelease, Reported, Stopped, StopReason, Suspended
-from ._producer_async import decode_value_async, encode_value_async, submit_async
+from ._producer_async import (
+    decode_nested_async,
+    decode_value_async,
+    encode_value_async,
+    submit_async,
+)
 from ._protocol import decode_field
 from ._retries import backoff
 from ._step_values import step_converter
@@ -757,10 +762,13 @@ class AsyncContext(AsyncSteps):
         # The API returns an absent payload as empty text without a type.
         is_absent = self.job.payload == "" and not self.job.content_type
         payload = None if is_absent else self.job.payload
+        # A workflow builds a payload from encoded outputs. A failure handler may have a copy of it.
+        is_composed = (self.job.run and not self.job.parent) or self.job.failure_of
+        decode = decode_nested_async if is_composed else decode_value_async
         early_error: Optional[BaseException] = None
         try:
             await self._load_steps()
-            payload = await self._with_codec("decode the payload", decode_value_async, payload)
+            payload = await self._with_codec("decode the payload", decode, payload)
         except BaseException as error:
             early_error = error
         # By the JSON text of the plain result, which middleware may change.

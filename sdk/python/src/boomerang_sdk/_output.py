@@ -137,6 +137,16 @@ def failure(error: BaseException, stopped: Optional[StopReason]) -> Report:
     return "fail", {"error": _error_text(text), "stack": stack_of(error), **fields}
 
 
+def rejected(report: Report, reason: str) -> Report:
+    """Returns the failure to report instead of a report that the server finds invalid."""
+    _, fields = report
+    text = f"the server rejected the attempt's outcome ({reason})"
+    if fields.get("error"):
+        text += f": {fields['error']}"
+    kept = {name: fields[name] for name in ("retryable", "stack", "log_tail") if name in fields}
+    return "fail", {**kept, "error": _error_text(text)}
+
+
 def step_failure(error: Exception, retry: Optional[Retry]) -> dict[str, Any]:
     """Returns the fields of a step whose function has raised `error`."""
     if isinstance(error, JobFailure) and error.permanent:

@@ -55,6 +55,18 @@ def decode_value(codec: Optional[Codec], value: Any) -> Any:
     return Bridge.call(codec.decode, value)
 
 
+def decode_nested(codec: Optional[Codec], value: Any) -> Any:
+    """Decodes the outermost encoded parts of a value. Their contents are plain already."""
+    decoded = decode_value(codec, value)
+    if codec is None or decoded != value:
+        return decoded
+    if isinstance(decoded, dict):
+        return {name: decode_nested(codec, part) for name, part in value.items()}
+    if isinstance(decoded, list):
+        return [decode_nested(codec, part) for part in value]
+    return decoded
+
+
 def submit(
     app: App,
     jobs: list[NewJob],

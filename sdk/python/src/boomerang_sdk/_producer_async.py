@@ -55,6 +55,18 @@ async def decode_value_async(codec: Optional[Codec], value: Any) -> Any:
     return await AsyncBridge.call(codec.decode, value)
 
 
+async def decode_nested_async(codec: Optional[Codec], value: Any) -> Any:
+    """Decodes the outermost encoded parts of a value. Their contents are plain already."""
+    decoded = await decode_value_async(codec, value)
+    if codec is None or decoded != value:
+        return decoded
+    if isinstance(decoded, dict):
+        return {name: await decode_nested_async(codec, part) for name, part in value.items()}
+    if isinstance(decoded, list):
+        return [await decode_nested_async(codec, part) for part in value]
+    return decoded
+
+
 async def submit_async(
     app: App,
     jobs: list[NewJob],

@@ -349,11 +349,16 @@ class AsyncWorker:
     async def _report_separately(self, finished: _Finished) -> None:
         """Gives a report its own retries and errors, so that it cannot hold up other jobs."""
         lease = finished.lease
+        report = finished.report
         try:
-            response = await lease._retry_request(*finished.report)
-            lease._log_outcome(finished.report, response["state"])
+            try:
+                response = await lease._retry_request(*report)
+            except InvalidRequest as error:
+                report = _output.rejected(report, error.detail)
+                response = await lease._retry_request(*report)
+            lease._log_outcome(report, response["state"])
         except Exception as error:
-            lease._log_outcome(finished.report, error)
+            lease._log_outcome(report, error)
         finally:
             self._forget(lease)
 
