@@ -18,7 +18,7 @@ const codecGrace = 2 * time.Second
 // binary value, and must be safe for concurrent use. Size limits apply to the encoded value.
 //
 // An error fails the attempt, which is retried unless the error is [Permanent]. For the result of a
-// [Step], only Encode is retried, for as long as the handler may run.
+// [Step], Encode alone is retried first, for one lease duration.
 type Codec interface {
 	Encode(ctx context.Context, value json.RawMessage) (json.RawMessage, error)
 	// Decode also gets values that were never encoded, such as those of a workflow.

@@ -185,6 +185,24 @@ func TestCodecOutageRepeatsNoEffect(t *testing.T) {
 	}
 }
 
+func TestLeaseDurationEndsRetriesOfCodec(t *testing.T) {
+	t.Parallel()
+	app, opts := newApp(t, Config{})
+	opts.Retry = quickRetry(1)
+	opts.Lease = time.Second
+	app.Codec = &storeCodec{before: func(context.Context, string) error {
+		return errors.New("the key is missing")
+	}}
+	job := Define(app, "job", func(ctx context.Context, _ any) (int, error) {
+		return Step(ctx, "effect", returning(1))
+	}, opts)
+	startApp(t, app, WorkerConfig{})
+	handle := must(job.Enqueue(t.Context(), nil, nil))
+	ctx, cancel := context.WithTimeout(t.Context(), 20*time.Second)
+	defer cancel()
+	contains(t, errorOf(handle.Result(ctx)), "the key is missing")
+}
+
 func TestTimeoutEndsRetriesOfCodec(t *testing.T) {
 	t.Parallel()
 	app, opts := newApp(t, Config{})

@@ -70,13 +70,14 @@ func StepWithRetry[T any](
 		if err != nil {
 			return unstorable(Permanent(err))
 		}
+		deadline := time.Now().Add(l.duration)
 		for failures := 1; ; failures++ {
 			fresh, err = l.encodeResult(ctx, l.worker.codec, plain)
 			if err == nil {
 				open.request.Result = fresh.stored
 				return nil
 			}
-			if isPermanent(err) || l.handlerCtx.Err() != nil {
+			if isPermanent(err) || l.handlerCtx.Err() != nil || time.Now().After(deadline) {
 				return unstorable(err)
 			}
 			// Failing the attempt would repeat the function's effect.

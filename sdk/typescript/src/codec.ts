@@ -1,3 +1,4 @@
+import { JobFailure } from "./output.js";
 import { isEqual, toJson } from "./schema.js";
 
 /** Limits the calls that a codec gets at once for one `enqueueMany` or `callAll`. */
@@ -14,9 +15,11 @@ export interface Codec {
   decode(value: unknown): unknown;
 }
 
-/** A codec has thrown the `cause`. The attempt is retried, even if the handler catches this. */
+/** A codec has thrown the `cause`. The attempt fails, even if the handler catches this. */
 export class CodecError extends Error {
   override readonly name = "CodecError";
+  /** Whether the cause is a permanent `JobFailure`. Otherwise the job is retried. */
+  readonly permanent = this.cause instanceof JobFailure && this.cause.permanent;
 
   constructor(direction: keyof Codec, cause: unknown) {
     super(`the codec could not ${direction} a value: ${cause}`, { cause });

@@ -722,7 +722,7 @@ export class Attempt implements JobContext {
     const stored = await this.#lease.retry(
       "codec failed",
       () => applyCodec(this.#codec, "encode", json),
-      () => true,
+      (error) => !(error as CodecError).permanent,
     );
     await this.#recordRun(id, elapsed, () => encodeField("result", stored, RESULT_BYTES_MAX));
     if (invalid) throw invalid;

@@ -1,5 +1,6 @@
 // A handler's output: its log, progress, and result or failure.
 import { toBase64, utf8Length } from "./bytes.js";
+import { CodecError } from "./codec.js";
 import type { Retry } from "./models.js";
 import { checkOptions } from "./options.js";
 import { bytesOf, toWire } from "./requests.js";
@@ -160,6 +161,8 @@ export function failureReport(error: unknown, stopped: StopReason | undefined): 
   });
   if (error instanceof JobFailure)
     return fail(error.message, { retryable: !error.permanent, delay: error.delay });
+  if (error instanceof CodecError && error.permanent)
+    return fail(String(error), { retryable: false });
   if (stopped === "shutdown") return { outcome: "release" };
   return fail(stopped ? `stopped: ${stopped}` : String(error));
 }

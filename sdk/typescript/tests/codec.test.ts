@@ -176,6 +176,24 @@ test("an outage that outlasts the lease duration fails only the attempt", async 
   assert.ok((await (await app.enqueue(job, null)).result()) > 1);
 });
 
+test("a codec can fail a job permanently", async (t) => {
+  let calls = 0;
+  const encode = () => {
+    calls++;
+    throw new JobFailure("no key", { permanent: true });
+  };
+  const { app, queue, start } = setUp(t, { codec: { encode, decode: (value) => value } });
+  const job = defineJob<null, number>("job", {
+    queue,
+    lease: "1s",
+    retry: { attempts: 2, interval: "1ms" },
+  });
+  app.job(job, ({ step }) => step("a", () => 1).catch(() => 2));
+  await start();
+  await assert.rejects((await app.enqueue(job, null)).result(), /no key/);
+  assert.equal(calls, 1);
+});
+
 test("a worker starts once its codec can encode the schedules", async (t) => {
   const codec = new StoreCodec();
   codec.outages.push("encode a");
