@@ -35,6 +35,7 @@ from boomerang_sdk import (
     ValidationError,
     Workflow,
 )
+from boomerang_sdk._framework import JOB_LOG_HANDLER
 from boomerang_sdk.testing import DevNode
 
 logger = logging.getLogger("shop")
@@ -414,6 +415,54 @@ def test_stuck_slot_is_reported_and_not_refilled(
         assert second.get().state == "queued"
         unblocked.set()
         second.result(timeout="1m")
+
+
+def test_blocked_logger_does_not_block_the_worker(
+    dev: DevNode, queue: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("boomerang_sdk._lease._STUCK_AFTER", 0.1)
+    app = App()
+    is_warning = threading.Event()
+    has_logged = threading.Event()
+    in_time: list[bool] = []
+
+    def block(record: logging.LogRecord) -> bool:
+        """Acts like a handler whose lock the job holds."""
+        if "its slot is stuck" in record.msg:
+            is_warning.set()
+            in_time.append(has_logged.wait(10))
+        return True
+
+    @app.job(queue=queue, timeout="200ms", retry={"attempts": 1})
+    def hang(ctx: Context, _: None) -> None:
+        is_warning.wait(TIMEOUT)
+        logger.info("still here")
+        has_logged.set()
+
+    monkeypatch.setattr(logging.getLogger("boomerang_sdk"), "filters", [block])
+    with dev.serve(app):
+        hang.enqueue(None)
+        wait_until(lambda: in_time)
+    assert in_time == [True]
+
+
+def test_jobs_do_not_wait_for_each_other_to_log(dev: DevNode, queue: str) -> None:
+    app = App()
+    both = threading.Barrier(2, timeout=10)
+
+    class Message:
+        def __str__(self) -> str:
+            both.wait()
+            return "met"
+
+    @app.job(queue=queue)
+    def work(ctx: Context, _: None) -> None:
+        JOB_LOG_HANDLER.handle(logging.makeLogRecord({"msg": Message(), "levelno": logging.INFO}))
+
+    with dev.serve(app, concurrency=2):
+        for job in work.enqueue_many([None, None]):
+            job.result(timeout="1m")
+    assert not both.broken
 
 
 def test_concurrent_async_steps_share_requests_and_outlive_a_suspension(

@@ -8,13 +8,15 @@ from __future__ import annotations
 import asyncio
 import base64
 import json
+import sys
 import threading
 import time
 import uuid
 from collections import Counter
-from contextlib import AbstractContextManager, contextmanager, suppress
+from contextlib import AbstractContextManager, closing, contextmanager, suppress
 from contextvars import ContextVar
 from decimal import Decimal
+from functools import wraps
 from typing import Any, Callable, Iterator
 
 import pytest
@@ -562,3 +564,98 @@ def test_on_failure_runs_after_a_final_failure_or_a_cancellation(dev: DevNode, q
         "state": "failed",
         "error": "OSError: down",
     }
+
+
+def test_lambda_that_needs_the_event_loop_fails_at_once(dev: DevNode, queue: str) -> None:
+    app = App()
+
+    async def fetch() -> int:
+        return 1
+
+    @wraps(fetch)
+    def as_task() -> Any:
+        return asyncio.ensure_future(fetch())
+
+    @app.job(queue=queue, retry={"attempts": 3, "interval": "1ms"})
+    async def work(ctx: AsyncContext, _: None) -> None:
+        assert await ctx.step("decorated", as_task) == 1
+        with closing(fetch()) as coroutine:
+            await ctx.step("lambda", lambda: asyncio.gather(coroutine))
+
+    with dev.serve(app), pytest.raises(JobFailed, match=r"'lambda' failed.*`async def`") as raised:
+        work.enqueue(None).result(timeout="1m")
+    assert len(dev.client.list_job_attempts(raised.value.job.id)) == 1
+
+
+def test_cancelled_blocking_step_keeps_its_result(dev: DevNode, serve: Serve, queue: str) -> None:
+    app = App()
+    events: list[str] = []
+
+    def slow_charge(cancel: Callable[[], object]) -> str:
+        events.append("charged")
+        cancel()
+        return "receipt"
+
+    @app.job(queue=queue, retry={"attempts": 2, "interval": "1ms"})
+    async def work(ctx: AsyncContext, _: None) -> str:
+        async def cancel() -> None:
+            task.cancel()
+
+        task = asyncio.ensure_future(ctx.step("charge", slow_charge, lambda: on_loop(cancel)))
+        try:
+            return await task
+        except asyncio.CancelledError:
+            events.append("cancelled")
+            raise TimeoutError from None
+
+    with serve(app):
+        assert work.enqueue(None).result(timeout="1m") == "receipt"
+    assert events == ["charged", "cancelled"]
+
+
+def test_step_whose_class_is_not_imported_is_retried(
+    dev: DevNode, queue: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    app = App()
+    errors: list[str] = []
+
+    @app.job(queue=queue, retry={"attempts": 2, "interval": "1ms"})
+    def work(ctx: Context, _: None) -> None:
+        if not ctx.job.step_count:
+            stored = {"$type": "lazy:Receipt", "value": {"token": "sk-123", "total": "9.90"}}
+            ctx._record([{"kind": "run", "name": "charge", "occurrence": 1, "result": stored}])
+        try:
+            assert ctx.step("charge", lambda: pytest.fail("it ran again")) == RECEIPT
+        except JobFailure as error:
+            errors.append(str(error))
+            monkeypatch.setitem(sys.modules, "lazy", sys.modules[__name__])
+
+    with dev.serve(app):
+        work.enqueue(None).result(timeout="1m")
+    (error,) = errors
+    assert "lazy:Receipt" in error and "with_result" in error
+
+
+@pytest.mark.parametrize("in_step", [False, True])
+@pytest.mark.parametrize(
+    ("outcome", "attempts"),
+    [(b"not JSON", 1), (JobFailure("no key", permanent=True), 1), (KeyError("no key"), 2)],
+)
+def test_broken_codec_ends_the_job(
+    dev: DevNode, queue: str, in_step: bool, outcome: object, attempts: int
+) -> None:
+    class Broken(Base64):
+        def encode(self, value: Any) -> Any:
+            if isinstance(outcome, Exception):
+                raise outcome
+            return outcome
+
+    app = App(codec=Broken())
+
+    @app.job(queue=queue, lease="1s", retry={"attempts": 2, "interval": "1ms"})
+    def work(ctx: Context, _: None) -> int:
+        return ctx.step("a", int) if in_step else 0
+
+    with dev.serve(app), pytest.raises(JobFailed, match="codec") as raised:
+        work.enqueue(None).result(timeout="20s")
+    assert len(dev.client.list_job_attempts(raised.value.job.id)) == attempts

@@ -17,7 +17,8 @@ from typing import Any, Iterator
 import pytest
 from node import ADMIN, TIMEOUT, environment, wait_until, worker_command
 
-from boomerang_sdk import Boomerang, Job
+from boomerang_sdk import Boomerang, Job, _reload
+from boomerang_sdk._processes import ProcessGroup
 
 APPS = """
 import asyncio, contextlib, logging, os, re, subprocess, time
@@ -42,6 +43,10 @@ def act(ctx, action):
         raise KeyError(action)
     if action == "version":
         return VERSION
+    if action == "late":
+        while not os.path.exists("gate"):
+            time.sleep(0.01)
+        return os.getpid()
     if action == "steps":
         ctx.sleep("1ms")
     while action == "gate" and not os.path.exists("gate"):
@@ -52,6 +57,8 @@ def act(ctx, action):
 @async_app.job(name="act")
 async def act_async(ctx, action):
     ctx.progress([os.getpid()])
+    if action == "block":
+        await ctx.step("block", time.sleep, 600)
     while action == "ignore":
         with contextlib.suppress(asyncio.CancelledError):
             await asyncio.sleep(600)
@@ -85,6 +92,9 @@ class Harness(ExitStack):
     def start(self, *arguments: str) -> subprocess.Popen[bytes]:
         common = ["--queue", self.queue, "--heartbeat-interval", "200ms"]
         return self.enter_context(worker_command(self.url, self.directory, *arguments, *common))
+
+    def extend_apps(self, code: str) -> None:
+        (self.directory / "apps.py").write_text(APPS + code)
 
     def enqueue(self, action: str, **options: Any) -> str:
         return self.client.create_job(action, queue=self.queue, handler="act", **options).id
@@ -217,6 +227,62 @@ def test_siblings_of_a_killed_handler_lose_no_attempt(
         assert (job.state, job.attempt) == ("succeeded", 1) and job.result != old_pid
 
 
+def test_outcome_that_arrives_during_a_kill_is_kept(harness: Harness) -> None:
+    worker = harness.start(
+        "apps:app", "--processes", "1", "--concurrency", "2", "--grace", "0s", "--kill-after", "2s"
+    )
+    late, stuck = harness.enqueue("late"), harness.enqueue("ignore")
+    assert harness.pids(late)[0] == harness.pids(stuck)[0]
+    worker.terminate()
+    wait_until(lambda: "killing its handler" in Path(f"/proc/{worker.pid}/fd/2").read_text())
+    (harness.directory / "gate").touch()
+    assert worker.wait(TIMEOUT) == 0
+    assert [harness.client.get_job(id).state for id in (late, stuck)] == ["succeeded", "queued"]
+
+
+def test_outcome_that_arrives_just_before_a_kill_saves_the_process(harness: Harness) -> None:
+    harness.extend_apps("""
+from boomerang_sdk._processes import ProcessWorker
+
+def kill_late(self, child, stuck, kill=ProcessWorker._kill):
+    open("gate", "w").close()
+    while child.attempts:
+        time.sleep(0.01)
+    kill(self, child, stuck)
+
+ProcessWorker._kill = kill_late
+""")
+    harness.start("apps:app", "--processes", "1", "--kill-after", "100ms")
+    late = harness.enqueue("late")
+    (pid,) = harness.pids(late)
+    harness.client.cancel_job(late)
+    assert harness.finished(harness.enqueue("quick")).result == pid
+
+
+@pytest.mark.parametrize(("app", "action"), [("mixed_app", "late"), ("async_app", "block")])
+def test_command_exits_despite_a_stuck_thread(harness: Harness, app: str, action: str) -> None:
+    harness.extend_apps(
+        "from boomerang_sdk import _worker_async; _worker_async._RELEASE_TIMEOUT = 0.1"
+    )
+    worker = harness.start(f"apps:{app}", "--grace", "0s")
+    harness.pids(harness.enqueue(action))
+    worker.terminate()
+    assert worker.wait(15) == 0
+
+
+@pytest.mark.parametrize(("grace", "signals"), [(0, 0), (600, 2), (600, 3)])
+def test_reload_kills_a_worker_that_does_not_exit(
+    monkeypatch: pytest.MonkeyPatch, grace: float, signals: int
+) -> None:
+    monkeypatch.setattr(_reload, "_EXIT_TIMEOUT", 600 if signals == 3 else 0.1)
+    code = "import signal, time; signal.signal(15, signal.SIG_IGN); print(); time.sleep(15)"
+    worker = ProcessGroup(["-c", code], stdout=subprocess.PIPE)
+    with worker.process as process:
+        assert process.stdout and process.stdout.readline()
+        _reload._stop(worker, [signal.SIGINT] * signals, grace)
+    assert process.returncode == -signal.SIGKILL
+
+
 def test_crash_fails_and_logs_every_job_of_its_process(
     harness: Harness, capfd: pytest.CaptureFixture[str]
 ) -> None:
@@ -272,8 +338,7 @@ def test_reload_is_graceful_and_survives_a_syntax_error(
     source.write_text("VERSION = 1")
     # A cache that no edit invalidates, like one from the same second.
     py_compile.compile(str(source), invalidation_mode=py_compile.PycInvalidationMode.UNCHECKED_HASH)
-    with (harness.directory / "apps.py").open("a") as apps:
-        apps.write("from nested.settings import VERSION\n")
+    harness.extend_apps("from nested.settings import VERSION")
     command = harness.start("apps:app", "--reload", "--grace", "10m", *options)
     running = harness.enqueue("gate")
     (old_pid,) = harness.pids(running)

@@ -85,12 +85,14 @@ def parse_arguments() -> dict[str, Any]:
 def main() -> None:
     options = parse_arguments()
     target = options.pop("app")
+    grace = options.pop("grace", "20s")
     if options.pop("reload", False):
-        run_with_reload(target, [word for word in sys.argv[1:] if word != "--reload"])
+        arguments = [word for word in sys.argv[1:] if word != "--reload"]
+        run_with_reload(target, arguments, to_seconds(grace, "--grace"))
         return
     app = load_app(target)
     # A second signal ends the grace period.
-    graces = itertools.chain([options.pop("grace", "20s")], itertools.repeat("0s"))
+    graces = itertools.chain([grace], itertools.repeat("0s"))
     worker: Any
     if "processes" in options:
         kill_after = to_seconds(options.pop("kill_after", "1s"), "--kill-after")

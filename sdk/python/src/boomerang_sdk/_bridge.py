@@ -14,16 +14,18 @@ import inspect
 import os
 import threading
 from concurrent.futures import Future
+from contextlib import suppress
 from functools import lru_cache, partial
 from typing import Any, Awaitable, Callable, Optional, Sequence, cast
 from weakref import WeakKeyDictionary
 
 from ._client import Boomerang
 from ._client_async import AsyncBoomerang
-from ._concurrency import AsyncInterruptible, Background, Executor, resolve
+from ._concurrency import AsyncInterruptible, AsyncRuntime, Background, Executor, resolve
 from ._output import Stopped
 
 _Function = Callable[..., Any]
+_Cancellations = Optional[list[BaseException]]
 
 _calling_loop: contextvars.ContextVar[Optional[asyncio.AbstractEventLoop]] = contextvars.ContextVar(
     "calling_loop", default=None
@@ -35,6 +37,8 @@ _async_clients: WeakKeyDictionary[Boomerang, threading.local] = WeakKeyDictionar
 
 def is_async(function: _Function) -> bool:
     """Also recognizes a decorated coroutine function, and an object with an async `__call__`."""
+    if isinstance(function, partial):
+        return is_async(function.func)
     candidates = (function, inspect.unwrap(function), type(function).__call__)
     return any(map(inspect.iscoroutinefunction, candidates))
 
@@ -56,10 +60,15 @@ def _shared_loop() -> asyncio.AbstractEventLoop:
     return _shared_loops[pid]
 
 
-async def on_thread(function: _Function, *arguments: Any, lease: Any = None) -> Any:
+async def on_thread(
+    function: _Function, *arguments: Any, lease: Any = None, cancelled: _Cancellations = None
+) -> Any:
     """A thread cannot be interrupted, so a cancellation waits for it.
 
-    If the lease's stop is the cause, this still returns the function's outcome.
+    If the lease's stop is the cause, this still returns the function's outcome. It does not wait
+    once the worker has given up the lease or, without a lease, after a second cancellation.
+
+    cancelled: receives the cancellation if the function has a result, which this then returns.
     """
     loop = asyncio.get_running_loop()
     outcome: Future[Any] = Future()
@@ -71,7 +80,8 @@ async def on_thread(function: _Function, *arguments: Any, lease: Any = None) -> 
             outcome.set_result(function(*arguments))
         except BaseException as error:
             outcome.set_exception(error)
-        loop.call_soon_threadsafe(lambda: resolve(ended))
+        with suppress(RuntimeError):  # The loop is closed.
+            loop.call_soon_threadsafe(lambda: resolve(ended))
 
     _executor(os.getpid()).start(contextvars.copy_context().run, run)
     cancellation = None
@@ -79,10 +89,14 @@ async def on_thread(function: _Function, *arguments: Any, lease: Any = None) -> 
         try:
             await ended
         except asyncio.CancelledError as error:
+            if lease._closed if lease else cancellation:
+                raise
             cancellation = error
             ended = loop.create_future()
     if cancellation and not (lease and lease.stopped):
-        raise cancellation
+        if cancelled is None or outcome.exception() or inspect.isawaitable(outcome.result()):
+            raise cancellation
+        cancelled.append(cancellation)
     return outcome.result()
 
 
@@ -156,7 +170,9 @@ class Bridge:
         return client
 
     @staticmethod
-    def call(function: _Function, *arguments: Any, lease: Any = None) -> Any:
+    def call(
+        function: _Function, *arguments: Any, lease: Any = None, cancelled: _Cancellations = None
+    ) -> Any:
         value = function(*arguments)
         return on_loop(lambda: value, lease=lease) if inspect.isawaitable(value) else value
 
@@ -173,10 +189,12 @@ class AsyncBridge:
         return cast(AsyncBoomerang, local.client)
 
     @staticmethod
-    async def call(function: _Function, *arguments: Any, lease: Any = None) -> Any:
-        if inspect.iscoroutinefunction(function):
-            return await function(*arguments)
-        value = await on_thread(function, *arguments, lease=lease)
+    async def call(
+        function: _Function, *arguments: Any, lease: Any = None, cancelled: _Cancellations = None
+    ) -> Any:
+        if is_async(function):
+            return await AsyncRuntime.resolve(function(*arguments))
+        value = await on_thread(function, *arguments, lease=lease, cancelled=cancelled)
         if not inspect.isawaitable(value):
             return value
         if lease and lease.stopped:

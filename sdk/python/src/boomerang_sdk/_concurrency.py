@@ -317,6 +317,11 @@ class Background:
         self._ended.wait()
 
 
+def log_later(method: Callable[..., None], *arguments: object) -> None:
+    """For code that holds a lock, which a job may be waiting for inside a logging handler."""
+    Background(method, *arguments)
+
+
 class AsyncBackground:
     def __init__(
         self, function: Callable[..., Coroutine[Any, Any, None]], *arguments: object

@@ -38,7 +38,7 @@ from typing import (
 
 from . import _output, _requests, _values
 from ._bridge import Bridge, chain
-from ._concurrency import Background, Monitor, Runtime
+from ._concurrency import Background, Monitor, Runtime, log_later
 from ._framework import (
     CallOptions,
     ChildFailed,
@@ -61,7 +61,7 @@ from ._producer import (
 )
 from ._protocol import decode_field
 from ._retries import backoff
-from ._step_values import step_converter
+from ._step_values import TypeNotFound, step_converter
 from ._times import Duration, duration_to_wire, to_seconds
 from .errors import BoomerangError, InvalidRequest, StaleLease
 from .models import Job, NewJob, Retry
@@ -334,12 +334,13 @@ class Context(Steps):
         retry: Optional[Retry],
     ) -> Any:
         error = None
+        cancelled: list[BaseException] = []
         if self._is_unfinished(step):
             with self._active_step(step):
                 started_at = monotonic()
                 reset = current_step.set(step["name"])
                 try:
-                    value = Bridge.call(function, lease=self._lease)
+                    value = Bridge.call(function, lease=self._lease, cancelled=cancelled)
                     outcome = {"result": self._convert(step, result.encode, value)}
                 except JobRelease as release:
                     self._end(Suspended(_output.failure(release, None)))
@@ -363,6 +364,8 @@ class Context(Steps):
                 # To store a blocking function's result, the task may have ignored its cancellation.
                 if Bridge.IS_ASYNC and self.stopped:
                     self.check()
+                if cancelled:
+                    raise cancelled[0]
         stored = self._stored[_identity(step)]
         if stored["state"] != "succeeded":
             # A pending step does not return from this.
@@ -378,15 +381,16 @@ class Context(Steps):
         return self._result_of(stored, result)
 
     def _encode_patiently(self, step: _Step, result: Any) -> Any:
-        """Retries the codec until the handler must stop. A new attempt would repeat the effect."""
+        """Retries the codec for one lease duration. A new attempt would repeat the effect."""
+        deadline = monotonic() + self._lease._duration
         failures = 0
         while True:
             try:
                 return encode_value(self._app._codec, result, self._lease)
-            except _values.ValidationError as error:
-                # No retry can fix the codec itself.
-                self._end(JobFailure(f"cannot store step {step['name']!r}: {error}"))
             except Exception as error:
+                failure = _codec_failure(f"encode step {step['name']!r}", error)
+                if failure.permanent or monotonic() > deadline:
+                    self._end(failure)
                 failures += 1
                 self._lease._logger.warning(
                     "job %s: the codec cannot encode step %r, and is retried: %r",
@@ -539,9 +543,8 @@ class Context(Steps):
                 self._request_wakeup()
                 raise self._suspension
             if self._is_closed:
-                self._lease._logger.warning(
-                    "job %s: step %r did not run: wait for every branch", self.job.id, step["name"]
-                )
+                message = "job %s: step %r did not run: wait for every branch"
+                log_later(self._lease._logger.warning, message, self.job.id, step["name"])
                 raise RuntimeError("the step's attempt has ended")
             self._active_steps += 1
         try:
@@ -671,9 +674,8 @@ class Context(Steps):
         try:
             return _values.at(path, convert, value)
         except _values.ValidationError as error:
-            self._end(
-                JobFailure(f"step {step['name']!r} does not fit its type: {error}", permanent=True)
-            )
+            message = f"step {step['name']!r} does not fit its type: {error}"
+            self._end(JobFailure(message, permanent=not isinstance(error, TypeNotFound)))
 
     def _end(self, ending: BaseException) -> NoReturn:
         """Ends the attempt, even if the handler catches this. A snooze has the least priority."""
@@ -811,9 +813,7 @@ class Context(Steps):
         try:
             return convert(self._app._codec, value)
         except Exception as error:
-            failure = JobFailure(f"the codec cannot {action}: {type(error).__name__}: {error}")
-            failure.__cause__ = error
-            self._end(failure)
+            self._end(_codec_failure(action, error))
 
     def _load_steps(self) -> None:
         if len(self._stored) < self.job.step_count:
@@ -840,6 +840,17 @@ class Context(Steps):
         finally:
             with self._state:
                 self._is_closed = True
+
+
+def _codec_failure(action: str, error: Exception) -> JobFailure:
+    # No retry can fix a codec whose output is not JSON.
+    permanent = isinstance(error, _values.ValidationError) or (
+        isinstance(error, JobFailure) and error.permanent
+    )
+    message = f"the codec cannot {action}: {type(error).__name__}: {error}"
+    failure = JobFailure(message, permanent=permanent)
+    failure.__cause__ = error
+    return failure
 
 
 def _validate(path: str, convert: _values.Convert, value: Any) -> Any:

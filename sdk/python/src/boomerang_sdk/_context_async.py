@@ -39,7 +39,7 @@ from typing import (
 
 from . import _output, _requests, _values
 from ._bridge import AsyncBridge, chain
-from ._concurrency import AsyncBackground, AsyncMonitor, AsyncRuntime
+from ._concurrency import AsyncBackground, AsyncMonitor, AsyncRuntime, log_later
 from ._framework import (
     CallOptions,
     ChildFailed,
@@ -62,7 +62,7 @@ from ._producer_async import (
 )
 from ._protocol import decode_field
 from ._retries import backoff
-from ._step_values import step_converter
+from ._step_values import TypeNotFound, step_converter
 from ._times import Duration, duration_to_wire, to_seconds
 from .errors import BoomerangError, InvalidRequest, StaleLease
 from .models import Job, NewJob, Retry
@@ -337,12 +337,13 @@ class AsyncContext(AsyncSteps):
         retry: Optional[Retry],
     ) -> Any:
         error = None
+        cancelled: list[BaseException] = []
         if self._is_unfinished(step):
             with self._active_step(step):
                 started_at = monotonic()
                 reset = current_step.set(step["name"])
                 try:
-                    value = await AsyncBridge.call(function, lease=self._lease)
+                    value = await AsyncBridge.call(function, lease=self._lease, cancelled=cancelled)
                     outcome = {"result": self._convert(step, result.encode, value)}
                 except JobRelease as release:
                     self._end(Suspended(_output.failure(release, None)))
@@ -366,6 +367,8 @@ class AsyncContext(AsyncSteps):
                 # To store a blocking function's result, the task may have ignored its cancellation.
                 if AsyncBridge.IS_ASYNC and self.stopped:
                     self.check()
+                if cancelled:
+                    raise cancelled[0]
         stored = self._stored[_identity(step)]
         if stored["state"] != "succeeded":
             # A pending step does not return from this.
@@ -381,15 +384,16 @@ class AsyncContext(AsyncSteps):
         return await self._result_of(stored, result)
 
     async def _encode_patiently(self, step: _Step, result: Any) -> Any:
-        """Retries the codec until the handler must stop. A new attempt would repeat the effect."""
+        """Retries the codec for one lease duration. A new attempt would repeat the effect."""
+        deadline = monotonic() + self._lease._duration
         failures = 0
         while True:
             try:
                 return await encode_value_async(self._app._codec, result, self._lease)
-            except _values.ValidationError as error:
-                # No retry can fix the codec itself.
-                self._end(JobFailure(f"cannot store step {step['name']!r}: {error}"))
             except Exception as error:
+                failure = _codec_failure(f"encode step {step['name']!r}", error)
+                if failure.permanent or monotonic() > deadline:
+                    self._end(failure)
                 failures += 1
                 self._lease._logger.warning(
                     "job %s: the codec cannot encode step %r, and is retried: %r",
@@ -547,9 +551,8 @@ class AsyncContext(AsyncSteps):
                 self._request_wakeup()
                 raise self._suspension
             if self._is_closed:
-                self._lease._logger.warning(
-                    "job %s: step %r did not run: wait for every branch", self.job.id, step["name"]
-                )
+                message = "job %s: step %r did not run: wait for every branch"
+                log_later(self._lease._logger.warning, message, self.job.id, step["name"])
                 raise RuntimeError("the step's attempt has ended")
             self._active_steps += 1
         try:
@@ -679,9 +682,8 @@ class AsyncContext(AsyncSteps):
         try:
             return _values.at(path, convert, value)
         except _values.ValidationError as error:
-            self._end(
-                JobFailure(f"step {step['name']!r} does not fit its type: {error}", permanent=True)
-            )
+            message = f"step {step['name']!r} does not fit its type: {error}"
+            self._end(JobFailure(message, permanent=not isinstance(error, TypeNotFound)))
 
     def _end(self, ending: BaseException) -> NoReturn:
         """Ends the attempt, even if the handler catches this. A snooze has the least priority."""
@@ -819,9 +821,7 @@ class AsyncContext(AsyncSteps):
         try:
             return await convert(self._app._codec, value)
         except Exception as error:
-            failure = JobFailure(f"the codec cannot {action}: {type(error).__name__}: {error}")
-            failure.__cause__ = error
-            self._end(failure)
+            self._end(_codec_failure(action, error))
 
     async def _load_steps(self) -> None:
         if len(self._stored) < self.job.step_count:
@@ -848,6 +848,17 @@ class AsyncContext(AsyncSteps):
         finally:
             with self._state:
                 self._is_closed = True
+
+
+def _codec_failure(action: str, error: Exception) -> JobFailure:
+    # No retry can fix a codec whose output is not JSON.
+    permanent = isinstance(error, _values.ValidationError) or (
+        isinstance(error, JobFailure) and error.permanent
+    )
+    message = f"the codec cannot {action}: {type(error).__name__}: {error}"
+    failure = JobFailure(message, permanent=permanent)
+    failure.__cause__ = error
+    return failure
 
 
 def _validate(path: str, convert: _values.Convert, value: Any) -> Any:

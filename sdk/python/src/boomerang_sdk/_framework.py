@@ -41,7 +41,7 @@ class Codec(Protocol):
     """Transforms JSON values before they are stored, for example to encrypt them.
 
     The methods may do I/O, and may be `async`. They are not called for `None`. On a worker, an
-    exception is treated as transient.
+    exception is treated as transient, unless it is a permanent `JobFailure`.
     """
 
     def encode(self, value: Any, /) -> Any: ...
@@ -203,7 +203,8 @@ current_step: ContextVar[Optional[str]] = ContextVar("current_step", default=Non
 
 
 class _JobLogHandler(logging.Handler):
-    def emit(self, record: logging.LogRecord) -> None:
+    def handle(self, record: logging.LogRecord) -> bool:
+        """Unlike `emit`, this runs without the handler's lock. `write` takes the worker's locks."""
         # Python prints warnings by default only while there is no handler at all.
         if (
             logging.root.handlers == [self]
@@ -217,6 +218,7 @@ class _JobLogHandler(logging.Handler):
                 write(self.format(record), stderr=record.levelno >= logging.WARNING)
             except Exception:
                 self.handleError(record)
+        return True
 
 
 JOB_LOG_HANDLER = _JobLogHandler()

@@ -9,7 +9,7 @@ from time import monotonic
 from typing import TYPE_CHECKING, Any, Callable, Hashable, Mapping, Optional, Union
 
 from . import _output, _tracing
-from ._concurrency import Interruptible, Monitor
+from ._concurrency import Interruptible, Monitor, log_later
 from ._output import JobRelease, Reported, Stopped, StopReason
 from ._requests import resource_path
 from ._retries import RETRYABLE, backoff, log
@@ -269,7 +269,8 @@ class Lease:
             self._stop_if_due()
             if now >= self._stuck_at:
                 self._stuck_at = math.inf
-                self._logger.warning(
+                log_later(
+                    self._logger.warning,
                     "job %s: handler %r ignores the request to stop (%s), "
                     "so its slot is stuck until it returns; "
                     "call check() regularly, or run the worker command with --processes",

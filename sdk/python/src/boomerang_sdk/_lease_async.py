@@ -8,7 +8,7 @@ from time import monotonic
 from typing import TYPE_CHECKING, Any, Callable, Hashable, Mapping, Optional, Union
 
 from . import _output, _tracing
-from ._concurrency import AsyncInterruptible, AsyncMonitor
+from ._concurrency import AsyncInterruptible, AsyncMonitor, log_later
 from ._output import JobRelease, Reported, Stopped, StopReason
 from ._requests import resource_path
 from ._retries import RETRYABLE, backoff, log
@@ -270,7 +270,8 @@ class AsyncLease:
             self._stop_if_due()
             if now >= self._stuck_at:
                 self._stuck_at = math.inf
-                self._logger.warning(
+                log_later(
+                    self._logger.warning,
                     "job %s: handler %r ignores the request to stop (%s), "
                     "so its slot is stuck until it returns; "
                     "call check() regularly, or run the worker command with --processes",

@@ -7,6 +7,7 @@ from pathlib import Path
 from time import monotonic
 from typing import Any, Iterable, Mapping
 
+from ._concurrency import log_later
 from ._retries import log
 from .models import Job
 
@@ -86,7 +87,8 @@ class _LoadMeter:
         is_overloaded = max(cpu_percent, memory_percent) > self._percent_max
         if is_overloaded != self._is_overloaded:
             change = "overloaded; pausing" if is_overloaded else "recovered; resuming"
-            log.info(
+            log_later(
+                log.info,
                 "machine %s jobs with resources (CPU %d%%, memory %d%%)",
                 change,
                 cpu_percent,

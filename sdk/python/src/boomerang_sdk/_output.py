@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 import json
+import re
 import traceback
 from collections import deque
 from dataclasses import dataclass
@@ -149,6 +150,9 @@ def rejected(report: Report, reason: str) -> Report:
 
 def step_failure(error: Exception, retry: Optional[Retry]) -> dict[str, Any]:
     """Returns the fields of a step whose function has raised `error`."""
+    if isinstance(error, RuntimeError) and re.search("no (running|current) event loop", str(error)):
+        advice = "only an `async def` function runs on the event loop, and a lambda does not"
+        return step_failure(JobFailure(f"{error} ({advice})", permanent=True), None)
     if isinstance(error, JobFailure) and error.permanent:
         retry = {"attempts": 1}
     error_type = type(error).__name__

@@ -32,7 +32,7 @@ from typing import Any, Callable, NoReturn, Optional, Sequence
 
 from . import _output
 from ._app import App
-from ._concurrency import AsyncExecutor, Background, Executor
+from ._concurrency import AsyncExecutor, Background, Executor, log_later
 from ._lease import Lease
 from ._lease_async import AsyncLease
 from ._retries import backoff, log
@@ -265,6 +265,8 @@ class ProcessWorker(Worker):
         attempt.wait_for_stop()
         attempt.wait(self._kill_deadline(lease))
         self._kill(child, attempt)
+        # The handler may have reported its outcome meanwhile.
+        attempt.wait(self._kill_deadline(lease))
         raise _output.Stopped(lease.stopped or "shutdown")
 
     def _kill_deadline(self, lease: Lease) -> float:
@@ -273,9 +275,13 @@ class ProcessWorker(Worker):
 
     def _kill(self, child: _Child, stuck: _Attempt) -> None:
         """Stops the child's other jobs as at a shutdown, which releases them, and then kills it."""
+        key = stuck.lease.job.id, stuck.lease.token
         with self._lifecycle.lock:
+            if key not in child.attempts:
+                return
             if child in self._ready:
-                log.warning(
+                log_later(
+                    log.warning,
                     "job %s: killing its handler, which ignored the request to stop (%s)",
                     stuck.lease.job.id,
                     stuck.lease.stopped,
@@ -284,8 +290,7 @@ class ProcessWorker(Worker):
             for attempt in child.attempts.values():
                 attempt.lease._stop("shutdown")
             self._children_changed.until(
-                lambda: child.attempts.keys() <= {(stuck.lease.job.id, stuck.lease.token)},
-                self._kill_deadline(stuck.lease),
+                lambda: child.attempts.keys() <= {key}, self._kill_deadline(stuck.lease)
             )
         child.kill()
 

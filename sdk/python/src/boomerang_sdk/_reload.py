@@ -9,13 +9,15 @@ import importlib.util
 import os
 import signal
 from contextlib import suppress
-from time import sleep
+from time import monotonic, sleep
 from typing import Sequence
 
 from ._processes import ProcessGroup, set_up_logging
 from ._retries import log
 
 _SCAN_INTERVAL = 0.25
+# Seconds after the grace period. This exceeds the time that a worker takes to release its jobs.
+_EXIT_TIMEOUT = 20.0
 _IGNORED_DIRECTORIES = ("__pycache__", "node_modules", "site-packages")
 
 
@@ -46,7 +48,7 @@ def _scan(directories: set[str]) -> set[tuple[str, int, int]]:
     return files
 
 
-def run_with_reload(target: str, arguments: Sequence[str]) -> None:
+def run_with_reload(target: str, arguments: Sequence[str], grace: float) -> None:
     """Returns after SIGTERM or SIGINT, or when the worker is drained with `terminate`."""
     set_up_logging()
     signals: list[int] = []
@@ -67,7 +69,7 @@ def run_with_reload(target: str, arguments: Sequence[str]) -> None:
             sleep(_SCAN_INTERVAL)
         if not signals:
             log.info("reloading file=%s", min(changes)[0])
-        _stop(worker, signals)
+        _stop(worker, signals, grace)
         previous, files = files, _scan(directories)
         # Python's bytecode cache misses an edit that keeps a file's size, within the same second.
         for path, _, _ in files - previous:
@@ -75,11 +77,13 @@ def run_with_reload(target: str, arguments: Sequence[str]) -> None:
                 os.remove(importlib.util.cache_from_source(path))
 
 
-def _stop(worker: ProcessGroup, signals: list[int]) -> None:
-    """Gives running jobs the grace period. Only the user's second signal ends it early."""
+def _stop(worker: ProcessGroup, signals: list[int], grace: float) -> None:
+    """Gives running jobs the grace period. The user's second signal ends it, and a third kills."""
+    deadline = monotonic() + grace + _EXIT_TIMEOUT
     worker.process.terminate()
-    while worker.process.poll() is None:
+    while worker.process.poll() is None and monotonic() < deadline and len(signals) < 3:
         sleep(0.05)
         if len(signals) > 1:
+            deadline = min(deadline, monotonic() + _EXIT_TIMEOUT)
             worker.process.terminate()
     worker.kill()

@@ -29,6 +29,10 @@ _TYPE = "$type"
 _FACTORIES = {kind.__name__: kind for kind in (list, set, dict, int, float, str)}
 
 
+class TypeNotFound(ValidationError):
+    """Another process, or a later deployment, may have the type."""
+
+
 def _pairs(mapping: Any) -> list[Any]:
     return [list(pair) for pair in mapping.items()]
 
@@ -78,7 +82,10 @@ def _find_type(name: str) -> type:
         if _name_of(kind) == name:
             return _stored_types.setdefault(name, kind)
         kinds.extend(child for child in type.__subclasses__(kind) if child.__base__ is kind)
-    raise ValidationError(f"its type {name} is not imported: import it, or keep it as an alias")
+    raise TypeNotFound(
+        f"its type {name} is not imported: import it outside the step's function and pass it to "
+        "`with_result`, or keep it as an alias"
+    )
 
 
 def _is_typed(stored: Any) -> bool:
