@@ -12,8 +12,8 @@ from decimal import Decimal
 from enum import Enum, Flag, IntEnum
 from pathlib import Path
 from types import GenericAlias
-from typing import Any, Callable, Generic, NamedTuple, Optional, TypeVar, Union
-from uuid import UUID
+from typing import Any, Callable, Generic, Literal, NamedTuple, Optional, TypeVar, Union
+from uuid import UUID, uuid4
 from zoneinfo import ZoneInfo
 
 import pydantic
@@ -117,6 +117,10 @@ SUPPORTED_WRAPPERS: list[Callable[[Any, Any], Case]] = [
     lambda hint, value: instance(named_tuple(hint), value),
     lambda hint, value: instance(model(hint), value),
     lambda hint, value: instance(model(hint, Field(alias="Item")), value),
+    lambda hint, value: instance(model(hint, unset=(Optional[int], None)), value),
+    lambda hint, value: instance(
+        model(hint, unset=(list[int], Field(default_factory=list))), value
+    ),
 ]
 
 # JSON changes these, but a step can store them.
@@ -169,7 +173,7 @@ def fingerprint(value: Any) -> Any:
     """Equal only for values that no program can tell apart, except by their identity."""
     content: Any
     if isinstance(value, BaseModel):
-        content = fingerprint([vars(value), value.__pydantic_private__])
+        content = fingerprint([vars(value), value.__pydantic_private__, value.model_fields_set])
     elif dataclasses.is_dataclass(value):
         content = fingerprint(vars(value))
     elif isinstance(value, (SecretStr, SecretBytes)):
@@ -227,6 +231,38 @@ def test_any_value_arrives_or_is_refused(case: Case) -> None:
 def test_step_result_arrives_with_or_without_its_annotation(case: Case, is_hidden: bool) -> None:
     hint, value = case
     arrived = transferred(step_converter(Any if is_hidden else hint), value)
+    assert fingerprint(arrived) == fingerprint(value)
+
+
+def test_unset_field_is_sent_unless_its_default_restores_it() -> None:
+    kind = model(
+        int,
+        0,
+        tag=(Literal["a"], "a"),
+        id=(UUID, Field(default_factory=uuid4)),
+        changed=(list[int], []),
+        omitted=(Literal["a", "b"], "a"),
+    )
+    value = kind()
+    value.changed.append(1)
+    assert converter(kind).encode(value) == {"tag": "a", "id": str(value.id), "changed": [1]}
+
+
+def test_unset_fields_are_sent_if_they_tell_a_union_apart() -> None:
+    first, second = model(int, 0), model(str, "")
+    kind, value = instance(model(Union[first, second]), second())
+    assert type(transferred(converter(kind), value).item) is second
+
+
+@dataclasses.dataclass
+class Box(Generic[T]):
+    item: T
+    more: list[Box[T]]
+
+
+def test_generic_dataclass_uses_its_arguments() -> None:
+    value = Box(Decimal("1.0"), [Box(Decimal(2), [])]), Box(Level.LOW, [])
+    arrived = transferred(converter(tuple[Box[Decimal], Box[Level]]), value)
     assert fingerprint(arrived) == fingerprint(value)
 
 

@@ -659,3 +659,67 @@ def test_broken_codec_ends_the_job(
     with dev.serve(app), pytest.raises(JobFailed, match="codec") as raised:
         work.enqueue(None).result(timeout="20s")
     assert len(dev.client.list_job_attempts(raised.value.job.id)) == attempts
+
+
+class Falsy(Exception):
+    def __len__(self) -> int:
+        return 0
+
+
+class Unprintable(Exception):
+    def __str__(self) -> str:
+        raise ValueError
+
+
+@pytest.mark.parametrize("kind", [Falsy, Unprintable])
+def test_odd_exception_fails_like_any_other(
+    dev: DevNode, serve: Serve, queue: str, kind: type[Exception]
+) -> None:
+    app = App()
+    seen: list[str] = []
+
+    @app.execute_middleware
+    def observe(ctx: Any, payload: Any, call_next: Any) -> Any:
+        try:
+            return call_next(payload)
+        except Exception as error:
+            seen.append(getattr(error, "error_type", type(error).__name__))
+            raise
+
+    def fail() -> None:
+        raise kind
+
+    async def fail_async() -> None:
+        raise kind
+
+    @app.job(queue=queue, retry={"attempts": 2, "interval": "1ms"})
+    def blocking(ctx: Context, in_step: bool) -> None:
+        ctx.step("a", fail_async) if in_step else fail()
+
+    @app.job(queue=queue, retry={"attempts": 2, "interval": "1ms"})
+    async def coroutine(ctx: AsyncContext, in_step: bool) -> None:
+        await (ctx.step("a", fail) if in_step else fail_async())
+
+    with serve(app):
+        for job in [*blocking.enqueue_many([False, True]), *coroutine.enqueue_many([False, True])]:
+            with pytest.raises(JobFailed, match=kind.__name__):
+                job.result(timeout="1m")
+    assert seen == [kind.__name__] * 8
+
+
+def test_error_during_a_suspension_is_logged(
+    dev: DevNode, queue: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    app = App()
+
+    @app.job(queue=queue)
+    async def work(ctx: AsyncContext, _: None) -> None:
+        try:
+            await ctx.wait("never")
+        finally:
+            raise ValueError("cleanup")
+
+    with dev.serve(app):
+        job = work.enqueue(None)
+        wait_until(lambda: job.get().state == "waiting")
+    assert caplog.text.count("ValueError: cleanup") == 1

@@ -60,6 +60,13 @@ def _shared_loop() -> asyncio.AbstractEventLoop:
     return _shared_loops[pid]
 
 
+def _result(outcome: Future[Any]) -> Any:
+    # `Future.result` ignores an exception that is falsy, such as one whose length is 0.
+    if (error := outcome.exception()) is not None:
+        raise error
+    return outcome.result()
+
+
 async def on_thread(
     function: _Function, *arguments: Any, lease: Any = None, cancelled: _Cancellations = None
 ) -> Any:
@@ -94,10 +101,11 @@ async def on_thread(
             cancellation = error
             ended = loop.create_future()
     if cancellation and not (lease and lease.stopped):
-        if cancelled is None or outcome.exception() or inspect.isawaitable(outcome.result()):
+        has_failed = outcome.exception() is not None
+        if cancelled is None or has_failed or inspect.isawaitable(outcome.result()):
             raise cancellation
         cancelled.append(cancellation)
-    return outcome.result()
+    return _result(outcome)
 
 
 def on_loop(function: Callable[..., Awaitable[Any]], *arguments: Any, lease: Any = None) -> Any:
@@ -121,7 +129,7 @@ def on_loop(function: Callable[..., Awaitable[Any]], *arguments: Any, lease: Any
             outcome.set_exception(Stopped(lease.stopped) if is_stop else error)
 
     asyncio.run_coroutine_threadsafe(run(), loop)
-    return outcome.result()
+    return _result(outcome)
 
 
 def adapt(function: _Function, is_awaited: bool, for_async: bool, lease: Any = None) -> _Function:

@@ -356,11 +356,11 @@ class Context(Steps):
                 finally:
                     current_step.reset(reset)
                 outcome["elapsed"] = f"{round((monotonic() - started_at) * 1_000)}ms"
-                if self._app._codec is not None and not error:
+                if self._app._codec is not None and error is None:
                     outcome["result"] = self._encode_patiently(step, outcome["result"])
                 self._record([{**step, **outcome}])
-                if error and self._is_unfinished(step):
-                    self._step_error = self._step_error or error
+                if self._step_error is None and self._is_unfinished(step):
+                    self._step_error = error
                 # To store a blocking function's result, the task may have ignored its cancellation.
                 if Bridge.IS_ASYNC and self.stopped:
                     self.check()
@@ -370,7 +370,7 @@ class Context(Steps):
         if stored["state"] != "succeeded":
             # A pending step does not return from this.
             self._outcomes([step])
-            if error:
+            if error is not None:
                 self._lease._logger.warning(
                     "job %s: step %r failed for the last time",
                     self.job.id,
@@ -585,7 +585,7 @@ class Context(Steps):
             seconds += 2 * self._linger
         linger = timedelta(seconds=seconds)
         self._suspension.report[1]["linger"] = duration_to_wire(linger, "linger")
-        if self._is_closed and not self._step_error:
+        if self._is_closed and self._step_error is None:
             Background(self._wake)
 
     def _wake(self) -> None:
@@ -706,12 +706,18 @@ class Context(Steps):
         if self._ending and not error_overrides_snooze:
             error = self._ending
         elif self._suspended_at and not error_overrides_suspension:
-            error = self._step_error or self._suspension
-        error = error or self._step_error
+            if isinstance(error, Exception):
+                self._lease._logger.warning(
+                    "job %s: error ignored, because the job is suspended\n%s",
+                    self.job.id,
+                    _output.stack_of(error).rstrip(),
+                )
+            error = self._suspension if self._step_error is None else self._step_error
+        error = self._step_error if error is None else error
         if isinstance(error, Suspended) or (error is None and self._active_steps):
             # The stop may have interrupted a concurrent step, which the next attempt must run.
             self._lease.check()
-        if error:
+        if error is not None:
             raise error
         return result
 

@@ -359,11 +359,11 @@ class AsyncContext(AsyncSteps):
                 finally:
                     current_step.reset(reset)
                 outcome["elapsed"] = f"{round((monotonic() - started_at) * 1_000)}ms"
-                if self._app._codec is not None and not error:
+                if self._app._codec is not None and error is None:
                     outcome["result"] = await self._encode_patiently(step, outcome["result"])
                 await self._record([{**step, **outcome}])
-                if error and self._is_unfinished(step):
-                    self._step_error = self._step_error or error
+                if self._step_error is None and self._is_unfinished(step):
+                    self._step_error = error
                 # To store a blocking function's result, the task may have ignored its cancellation.
                 if AsyncBridge.IS_ASYNC and self.stopped:
                     self.check()
@@ -373,7 +373,7 @@ class AsyncContext(AsyncSteps):
         if stored["state"] != "succeeded":
             # A pending step does not return from this.
             await self._outcomes([step])
-            if error:
+            if error is not None:
                 self._lease._logger.warning(
                     "job %s: step %r failed for the last time",
                     self.job.id,
@@ -593,7 +593,7 @@ class AsyncContext(AsyncSteps):
             seconds += 2 * self._linger
         linger = timedelta(seconds=seconds)
         self._suspension.report[1]["linger"] = duration_to_wire(linger, "linger")
-        if self._is_closed and not self._step_error:
+        if self._is_closed and self._step_error is None:
             AsyncBackground(self._wake)
 
     async def _wake(self) -> None:
@@ -714,12 +714,18 @@ class AsyncContext(AsyncSteps):
         if self._ending and not error_overrides_snooze:
             error = self._ending
         elif self._suspended_at and not error_overrides_suspension:
-            error = self._step_error or self._suspension
-        error = error or self._step_error
+            if isinstance(error, Exception):
+                self._lease._logger.warning(
+                    "job %s: error ignored, because the job is suspended\n%s",
+                    self.job.id,
+                    _output.stack_of(error).rstrip(),
+                )
+            error = self._suspension if self._step_error is None else self._step_error
+        error = self._step_error if error is None else error
         if isinstance(error, Suspended) or (error is None and self._active_steps):
             # The stop may have interrupted a concurrent step, which the next attempt must run.
             self._lease.check()
-        if error:
+        if error is not None:
             raise error
         return result
 

@@ -150,14 +150,15 @@ def rejected(report: Report, reason: str) -> Report:
 
 def step_failure(error: Exception, retry: Optional[Retry]) -> dict[str, Any]:
     """Returns the fields of a step whose function has raised `error`."""
-    if isinstance(error, RuntimeError) and re.search("no (running|current) event loop", str(error)):
+    message = _message(error)
+    if isinstance(error, RuntimeError) and re.search("no (running|current) event loop", message):
         advice = "only an `async def` function runs on the event loop, and a lambda does not"
-        return step_failure(JobFailure(f"{error} ({advice})", permanent=True), None)
+        return step_failure(JobFailure(f"{message} ({advice})", permanent=True), None)
     if isinstance(error, JobFailure) and error.permanent:
         retry = {"attempts": 1}
     error_type = type(error).__name__
     return _requests.to_wire(
-        {"error": _error_text(str(error) or error_type), "error_type": error_type, "retry": retry}
+        {"error": _error_text(message or error_type), "error_type": error_type, "retry": retry}
     )
 
 

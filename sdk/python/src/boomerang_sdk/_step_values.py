@@ -5,7 +5,8 @@ has had its effect. The stored form is `{"$type": "module:name", FORM: ...}`, wi
 
 - `value`: the JSON for that type, as in a payload;
 - `items`: the contents of a collection, or of a value that JSON would change;
-- `attributes`: the state of a dataclass or model that JSON would change.
+- `attributes`: the state of a dataclass or model that JSON would change. A model's
+  `model_fields_set` is in `set`.
 
 Stored data never causes an import. It can name only the types in `_ITEMS`, and those that have been
 imported and that a payload could have.
@@ -118,7 +119,8 @@ def _encode_typed(value: Any) -> dict[str, Any]:
         if hasattr(kind, "get_secret_value"):
             return {_TYPE: name, "items": [_encode(value.get_secret_value())]}
         if dataclasses.is_dataclass(kind) or is_model(kind):
-            return {_TYPE: name, "attributes": _encode(attributes(value))}
+            fields_set = {"set": sorted(value.model_fields_set)} if is_model(kind) else {}
+            return {_TYPE: name, "attributes": _encode(attributes(value)), **fields_set}
         if isinstance(error, ValidationError):
             raise
         raise ValidationError(str(error)) from None
@@ -136,7 +138,7 @@ def _decode(stored: Any) -> Any:
         if "value" in stored:
             return converter(kind).decode(stored["value"])
         if "attributes" in stored:
-            return _restore(kind, dict(_decode(stored["attributes"])))
+            return _restore(kind, dict(_decode(stored["attributes"])), stored.get("set", ()))
         items = list(_decode(stored["items"]))
         if issubclass(kind, tuple) and hasattr(kind, "_make"):
             return kind._make(items)
@@ -147,11 +149,11 @@ def _decode(stored: Any) -> Any:
         raise ValidationError(f"cannot be restored as {kind.__name__}") from error
 
 
-def _restore(kind: Any, state: dict[str, Any]) -> Any:
+def _restore(kind: Any, state: dict[str, Any], fields_set: Iterable[str]) -> Any:
     """Builds a dataclass or model without its constructor. New fields get their defaults."""
     if is_model(kind):
         private = {name: state.pop(name) for name in kind.__private_attributes__ if name in state}
-        value = kind.model_construct(**state)
+        value = kind.model_construct(set(fields_set), **state)
         for name, item in private.items():
             setattr(value, name, item)
         required = [name for name, field in kind.model_fields.items() if field.is_required()]

@@ -25,6 +25,7 @@ from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum, Flag
 from functools import cached_property, lru_cache, partial
+from itertools import product
 from pathlib import PurePath
 from typing import Any, Callable, Collection, Literal, NamedTuple, TypeVar, Union
 from uuid import UUID
@@ -345,8 +346,10 @@ def _reject_unknown(names: Collection[str], known: Collection[str], kind: type) 
             raise ValidationError(f"{kind.__name__} has no such field", f".{name}")
 
 
-def _record(kind: Any, compiled: dict[Any, Converter]) -> Converter:
-    """Compiles a dataclass or a TypedDict."""
+def _record(declared: Any, compiled: dict[Any, Converter]) -> Converter:
+    """Compiles a dataclass or a TypedDict, which may have type arguments."""
+    kind = typing.get_origin(declared) or declared
+    arguments = dict(zip(getattr(kind, "__parameters__", ()), typing.get_args(declared)))
     encoders: dict[str, Convert] = {}
     decoders: dict[str, Convert] = {}
 
@@ -379,7 +382,7 @@ def _record(kind: Any, compiled: dict[Any, Converter]) -> Converter:
             raise ValidationError(f"{kind.__name__} rejected it: {error}") from error
 
     # Registered before its fields, which may refer to it.
-    compiled[kind] = Converter(encode, decode)
+    compiled[declared] = Converter(encode, decode)
     hints = _type_hints(kind, kind.__name__)
     is_dataclass = dataclasses.is_dataclass(kind)
     if is_dataclass:
@@ -400,8 +403,10 @@ def _record(kind: Any, compiled: dict[Any, Converter]) -> Converter:
             if name in kind.__required_keys__ and not markers[name].endswith(".NotRequired")
         ]
     for name, hint in hints.items():
-        encoders[name], decoders[name] = _compile(hint, compiled)
-    return compiled[kind]
+        if typing.get_origin(hint) and getattr(hint, "__parameters__", ()):
+            hint = hint[tuple(arguments.get(variable, Any) for variable in hint.__parameters__)]
+        encoders[name], decoders[name] = _compile(arguments.get(hint, hint), compiled)
+    return compiled[declared]
 
 
 def _reveal(dumped: Any, original: Any) -> Any:
@@ -414,6 +419,37 @@ def _reveal(dumped: Any, original: Any) -> Any:
     if isinstance(dumped, list) and isinstance(original, abc.Collection):
         return list(map(_reveal, dumped, original))
     return dumped
+
+
+def _has_default(field: Any, value: Any) -> bool:
+    """Whether a reader gets `value` if the field is absent. A reader needs a tag, however."""
+    choices = typing.get_args(field.annotation)
+    is_tag = typing.get_origin(field.annotation) is Literal and len(choices) == 1
+    if is_tag or field.default_factory not in (None, list, dict, set):
+        return False
+    with suppress(ValidationError):
+        _compare(value, field.get_default(call_default_factory=True))
+        return True
+    return False
+
+
+def _unset_fields(value: Any) -> dict[Any, Any]:
+    """Returns Pydantic's `exclude` for the fields that must be absent to arrive unset."""
+    kind: Any = type(value)
+    unset = {}
+    if getattr(kind, "__pydantic_root_model__", False):
+        return _unset_fields(value.root)
+    if is_model(kind) or dataclasses.is_dataclass(kind):
+        items: dict[Any, Any] = attributes(value)
+        for name, field in kind.model_fields.items() if is_model(kind) else ():
+            if name not in value.model_fields_set and _has_default(field, items.get(name)):
+                unset[name] = True
+    elif isinstance(value, (list, tuple, deque)):
+        items = dict(enumerate(value))
+    else:
+        items = value if isinstance(value, dict) else {}
+    nested = {key: fields for key, item in items.items() if (fields := _unset_fields(item))}
+    return {**nested, **unset}
 
 
 def _pydantic(kind: Any) -> Converter:
@@ -450,23 +486,21 @@ def _pydantic(kind: Any) -> Converter:
                 at(f".{name}", partial(dump, include={name}), value)
             raise ValidationError(f"cannot be serialized: {type(error).__name__}") from None
 
-    by_alias, by_name = (
-        checked(Converter(partial(dump, by_alias=flag), decode)) for flag in (True, False)
-    )
-
     def encode(value: Any) -> Any:
         if not isinstance(value, kind):
             _expect(value, dict if fields else kind, kind.__name__)
             if kind.model_config.get("extra") != "allow":
                 _reject_unknown(value, known, kind)
             value = validate(adapter.validate_python, value)
-        try:
-            return by_alias.encode(value)
-        except ValidationError:
-            # Validation does not accept a `serialization_alias`.
-            with suppress(ValidationError):
-                return by_name.encode(value)
-            raise
+        errors = []
+        # A union may need the unset fields, and validation does not accept a `serialization_alias`.
+        for exclude, by_alias in product((_unset_fields(value) or None, None), (True, False)):
+            attempt = Converter(partial(dump, by_alias=by_alias, exclude=exclude), decode)
+            try:
+                return checked(attempt).encode(value)
+            except ValidationError as error:
+                errors.append(error)
+        raise errors[0]
 
     return Converter(encode, decode)
 
@@ -516,7 +550,7 @@ def _compile(hint: Any, compiled: dict[Any, Converter]) -> Converter:
         if hasattr(kind, "__get_pydantic_core_schema__") and "pydantic" in sys.modules:
             return _pydantic(kind)
     if dataclasses.is_dataclass(kind) or hasattr(kind, "__required_keys__"):
-        return _record(kind, compiled)
+        return _record(hint, compiled)
     raise TypeError(
         f"{hint!r} cannot be stored as JSON: use a dataclass, a Pydantic 2 model or a JSON type"
     )
