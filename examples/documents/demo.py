@@ -55,12 +55,12 @@ def play() -> None:
 
     print("beta cancels its manual")
     http.delete(f"/documents/{manual}").raise_for_status()
-    show_outcome("manual", manual)
     cancelled = {"queue": "example-pages", "parent": manual, "state": "cancelled"}
     wait_until("its pages are cancelled", lambda: len(list(app.client.list_jobs(cancelled))) >= 95)
 
     print("OCR resumes")
     services.resume.set()
+    show_outcome("manual", manual)
     wait_for_pages("contract", contract, finished=200)
     print(f"  {progress(contract)['pages']}")
     wait_until("the draft is saved", lambda: "contract" in services.drafts)
