@@ -62,6 +62,32 @@ def test_pool(site, pool):
     assert site.workers(site.queue) == site.workers(f"transient.{site.queue}.pidbox") == []
 
 
+@pytest.mark.parametrize("pool", ["prefork", "threads", "solo", "gevent", "eventlet"])
+def test_prefetched_task_does_not_start_without_its_lease(site, pool):
+    site.shorten_leases()
+    site.record.delay("running", wait_for="go")
+    lost, cancelled = site.record.delay("lost"), site.record.delay("cancelled")
+    worker = site.start_worker("--pool", pool, "--concurrency", "1")
+    wait_until(lambda: site.runs() and len(site.jobs(state="running")) == 3)
+    (job,) = site.jobs(label=f"task_id={lost.id}")
+    site.client._request("POST", f"/v1/jobs/{job.id}/release", {"token": job.last_attempt.token})
+    (job,) = site.jobs(label=f"task_id={cancelled.id}")
+    site.client.cancel_job(job.id)
+    # The next heartbeat tells the worker.
+    time.sleep(LEASE_SECONDS * 2 / 3)
+    (site.directory / "go").touch()
+    assert lost.get(TIMEOUT) == "lost"
+    wait_until(lambda: not site.jobs(finished=False))
+    assert site.names() == ["running", "lost"]
+
+    site.client.retry_job(job.id)
+    site.wait_for_successes(3)
+    assert site.names() == ["running", "lost", "cancelled"]
+    worker.terminate()
+    assert worker.wait(TIMEOUT) == 0
+    assert "Traceback" not in (site.directory / "log").read_text()
+
+
 @pytest.mark.parametrize(
     "patch",
     ["from gevent import monkey; monkey.patch_all()", "import eventlet; eventlet.monkey_patch()"],

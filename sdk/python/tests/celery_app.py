@@ -44,6 +44,27 @@ def create_app(url: str, queue: str, **settings: Any) -> Any:
             raise Ignore()
         return name
 
+    @app.task(name="poll", bind=True, shared=False)
+    def poll(self: Any) -> None:
+        Path("polling").touch()
+        while not Path("go").exists():
+            time.sleep(0.01)
+        raise self.retry(countdown=86_400)
+
+    @app.task(
+        name="crash",
+        bind=True,
+        shared=False,
+        retry_on_worker_lost=True,
+        max_retries=1,
+        default_retry_delay=0,
+    )
+    def crash(self: Any, crashes: int, stores_success: bool = False) -> None:
+        if stores_success:
+            self.backend.mark_as_done(self.request.id, None)
+        if self.request.retries < crashes:
+            os._exit(1)
+
     @app.task(name="echo", shared=False)
     def echo(value: Any) -> Any:
         return value

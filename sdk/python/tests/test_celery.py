@@ -143,6 +143,56 @@ def test_failover_loses_nothing(tmp_path: Path) -> None:
         wait_until(lambda: site.ping("a@host"))
 
 
+def test_long_outage_runs_no_task_twice(tmp_path: Path) -> None:
+    with (
+        closing(Cluster(1)) as cluster,
+        deploy(cluster.urls, tmp_path, task_acks_late=False) as site,
+    ):
+        site.shorten_leases()
+        site.record.delay("before", wait_for="first")
+        site.record.delay("during", wait_for="second")
+        # Too many to discard recursively.
+        with ThreadPoolExecutor(8) as threads:
+            list(threads.map(site.record.delay, map(str, range(400))))
+        site.start_worker("--concurrency", "1", "--prefetch-multiplier", "500")
+        wait_until(lambda: site.client.get_queue(site.queue).counts.running == 401)
+        site.wait_for_successes(1)
+        cluster.run("kill 1")
+        (tmp_path / "first").touch()
+        time.sleep(LEASE_SECONDS * 1.5)
+        (tmp_path / "second").touch()
+        time.sleep(0.5)
+        assert site.names() == ["before", "during"]
+        cluster.run("start")
+        site.wait_for_successes(402)
+        wait_until(lambda: len(site.names()) >= 402)
+        assert sorted(site.names()) == sorted(["before", "during", *map(str, range(400))])
+        assert "RecursionError" not in (tmp_path / "log").read_text()
+
+
+def test_unconfirmed_outcome_is_repeated_until_an_operator_retries(site: Deployment) -> None:
+    site.shorten_leases()
+    with site.app.connection() as connection:
+        channel = connection.default_channel
+        site.record.delay("rejected")
+        message = channel.basic_get(site.queue)
+        message.held_job.lease._close()
+        wait_until(lambda: not site.jobs(state="running"))
+        message.reject()
+        assert channel.basic_get(site.queue) is None
+        wait_until(lambda: site.jobs(state="failed"))
+
+        # This time the job fails, but the worker's own report is refused.
+        (job,) = site.jobs()
+        site.client.retry_job(job.id)
+        message = channel.basic_get(site.queue)
+        failure = {"token": message.held_job.lease.token, "error": "other", "retryable": False}
+        site.client._request("POST", f"/v1/jobs/{job.id}/fail", failure)
+        message.ack()
+        site.client.retry_job(job.id)
+        assert channel.basic_get(site.queue)
+
+
 def test_repeated_publish_creates_one_job(
     site: Deployment, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -384,6 +434,20 @@ def test_failure_before_the_early_acknowledgement_is_sent_counts_once(
         assert (tmp_path / "log").read_text().count("ERROR") == 1
 
 
+@pytest.mark.parametrize("acks_late", [True, False])
+def test_lost_pool_process_is_a_failure_only_if_celery_gives_up(
+    busy_node: str, tmp_path: Path, acks_late: bool
+) -> None:
+    settings = {"task_acks_late": acks_late, "result_backend": f"file://{tmp_path}"}
+    with deploy([busy_node], tmp_path, worker_lost_wait=0.1, **settings) as site:
+        crash = site.app.tasks["crash"]
+        results = [crash.delay(1), crash.delay(1, stores_success=True), crash.delay(2)]
+        site.start_worker("--concurrency", "3")
+        wait_until(lambda: [result.state for result in results] == ["SUCCESS"] * 2 + ["FAILURE"])
+        wait_until(lambda: site.jobs(state="failed") and not site.jobs(finished=False))
+        assert [job.labels["task_id"] for job in site.jobs(state="failed")] == [results[2].id]
+
+
 def test_released_failure_record_does_not_run_its_task(busy_node: str, tmp_path: Path) -> None:
     with deploy([busy_node], tmp_path, task_acks_late=False) as site:
         site.record.delay("raises", wait_for="go")
@@ -426,6 +490,48 @@ def test_revoking_a_waiting_task_needs_no_worker(busy_node: str, tmp_path: Path)
             revoked.id: "cancelled",
             kept.id: "scheduled",
         }
+
+
+# The solo pool handles the command only after the retry.
+@pytest.mark.parametrize("pool", ["prefork", "solo"])
+def test_retry_of_a_revoked_task_is_cancelled(busy_node: str, tmp_path: Path, pool: str) -> None:
+    with deploy([busy_node], tmp_path, task_acks_late=False) as site:
+        site.start_worker("--pool", pool, "--concurrency", "1", "--hostname", "a@host")
+        wait_until(lambda: site.ping("a@host"))
+        result = site.app.tasks["poll"].delay()
+        wait_until((tmp_path / "polling").exists)
+        site.app.control.revoke(result.id)
+        assert pool == "solo" or site.ping("a@host")
+        (tmp_path / "go").touch()
+        wait_until(lambda: sorted(job.state for job in site.jobs()) == ["cancelled", "succeeded"])
+
+
+def test_revoked_prefetched_task_is_not_requeued_at_shutdown(
+    busy_node: str, tmp_path: Path
+) -> None:
+    with deploy([busy_node], tmp_path, result_backend=f"file://{tmp_path}") as site:
+        running = site.record.delay("running", wait_for="go")
+        prefetched = site.record.delay("prefetched")
+        worker = site.start_worker("--concurrency", "1", "--hostname", "a@host")
+        wait_until(lambda: site.runs() and site.ping("a@host"))
+        site.app.control.revoke([running.id, prefetched.id])
+        assert site.ping("a@host")
+        worker.terminate()
+        # Until its event loop has ended, the worker would discard the task itself.
+        wait_until(lambda: not site.ping("a@host"))
+        (tmp_path / "go").touch()
+        assert worker.wait(TIMEOUT) == 0
+        assert site.names() == ["running"]
+        assert not site.jobs(finished=False)
+        assert (running.state, prefetched.state) == ("SUCCESS", "REVOKED")
+
+
+def test_task_queue_may_be_named_like_a_listener(site: Deployment) -> None:
+    queues = [f"{site.queue}.orders.pidbox", f"celeryev.{site.queue}"]
+    site.start_worker("--pool", "solo", "--queues", ",".join(queues))
+    for queue in queues:
+        site.record.apply_async([queue], queue=queue)
+    wait_until(lambda: sorted(site.names()) == sorted(queues))
 
 
 def test_remote_control_with_the_documented_roles(site: Deployment) -> None:

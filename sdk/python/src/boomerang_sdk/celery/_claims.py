@@ -9,9 +9,12 @@ import math
 import random
 import secrets
 import time
-from contextlib import suppress
+import weakref
+from collections import OrderedDict
+from contextlib import contextmanager, suppress
+from functools import partial
 from time import monotonic
-from typing import TYPE_CHECKING, Any, Optional, Sequence
+from typing import TYPE_CHECKING, Any, Hashable, Iterator, Optional, Sequence, Union
 
 from celery.exceptions import WorkerShutdown
 from kombu.transport import virtual
@@ -34,10 +37,15 @@ if TYPE_CHECKING:
 _POLL_PAUSE_SECONDS = 0.02
 # The node's limit on the queues of a claim and of a registration.
 _QUEUES_MAX = 32
+_UNCONFIRMED_MAX = 10_000
 
 COMPLETE: _output.Report = ("complete", {})
 # Unlike a failure or an expired lease, a release uses no attempt.
 RELEASE: _output.Report = ("release", {})
+
+# The reports that the cluster has not confirmed, each with its task's failure, by `HeldJob._key`.
+# They outlive the connection, which Celery may replace during an outage.
+_unconfirmed: OrderedDict[Hashable, tuple[_output.Report, Optional[_output.Report]]] = OrderedDict()
 
 
 def dead_letter(error: str, stack: str = "") -> _output.Report:
@@ -53,6 +61,14 @@ class HeldJob:
         self.queue = claimer.kombu_queues[lease.job.queue]
         self.failure: Optional[_output.Report] = None
         """Set if the task has raised an exception. Celery acknowledges it nevertheless."""
+        self.report: Optional[_output.Report] = None
+        """What the job was settled with."""
+        self.has_started = False
+        self._postponed: Optional[list[_output.Report]] = None
+        job = lease.job
+        # An expired lease increases both numbers. A retry by an operator changes their difference,
+        # so it does not get an earlier outcome. Another cluster may use the same ID.
+        self._key = job.id, job.created, job.last_attempt and job.last_attempt.claim - job.attempt
 
     def set_failure(self, failure: _output.Report) -> bool:
         """Returns false if it is too late for that to become the job's outcome."""
@@ -60,21 +76,69 @@ class HeldJob:
             self.failure = failure
             return self.lease in self.claimer._unsettled
 
+    @contextmanager
+    def postponing_settlement(self) -> Iterator[None]:
+        reports: list[_output.Report] = []
+        self._postponed = reports
+        try:
+            yield
+        finally:
+            with self.claimer._lifecycle.lock:
+                self._postponed = None
+                if reports:
+                    self.settle(reports[0])
+
     def settle(self, report: _output.Report) -> None:
         with self.claimer._lifecycle.lock:
-            if self.failure and report is not RELEASE:
-                report = self.failure
-                # Celery has logged the error. A second line would be a second event in Sentry.
-                self.lease._log_outcome = lambda *_: None  # type: ignore[method-assign]
-            self.claimer.settle(self.lease, report)
+            if self._postponed is not None:
+                self._postponed.append(report)
+            elif self.lease in self.claimer._unsettled:
+                self.report = report
+                if report is not RELEASE:
+                    _unconfirmed[self._key] = report, self.failure
+                    if len(_unconfirmed) > _UNCONFIRMED_MAX:
+                        _unconfirmed.popitem(last=False)
+                    report = self.failure or report
+                    # The lease must not refer to this object, or the cycle would keep the payload.
+                    self.lease._log_outcome = partial(  # type: ignore[method-assign]
+                        _on_outcome, self._key, None if self.failure else weakref.ref(self.lease)
+                    )
+                self.claimer.settle(self.lease, report)
+
+    def settle_if_obsolete(self) -> bool:
+        """Returns true if the job's task must not start, and settles the job in that case."""
+        if self.report is COMPLETE:
+            # A consumer with `no_ack` has the only copy.
+            return False
+        self.lease._stop_if_due()
+        if earlier := _unconfirmed.get(self._key):
+            report, self.failure = earlier
+            self.settle(report)
+        elif self.lease.stopped:
+            self.settle(RELEASE)
+        return self.lease not in self.claimer._unsettled
 
     def deliver(self) -> bool:
-        self.lease._stop_if_due()
-        # The job was cancelled, its lease is over, or the consumers have changed.
-        if self.lease.stopped or self.claimer._lifecycle.stopping:
+        if self.settle_if_obsolete():
+            return False
+        # The consumers have changed.
+        if self.claimer._lifecycle.stopping:
             self.settle(RELEASE)
             return False
         return self.claimer.channel.deliver(self)
+
+
+def _on_outcome(
+    key: Hashable,
+    lease_to_log: Optional[weakref.ref[Lease]],
+    report: _output.Report,
+    result: Union[str, Exception],
+) -> None:
+    """lease_to_log: `None` if Celery has logged the error. Sentry would get two events."""
+    if isinstance(result, str):
+        _unconfirmed.pop(key, None)
+    if lease := lease_to_log and lease_to_log():
+        Lease._log_outcome(lease, report, result)
 
 
 class Claimer(Worker):

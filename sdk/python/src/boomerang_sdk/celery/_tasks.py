@@ -1,4 +1,4 @@
-"""Connects Celery's own concepts to jobs: a worker's name, a task's failure, and revoking.
+"""Connects Celery's own concepts to jobs: a worker's name, a task's start and end, and revoking.
 
 A task that raises fails its job. But if it was acknowledged early, its job has already succeeded,
 so the worker creates a second one, a *failure record*. That has the message and the error, and the
@@ -7,8 +7,11 @@ worker that claims it fails it without running the task.
 
 from __future__ import annotations
 
+import os
+import sys
 import traceback
 import weakref
+from collections import OrderedDict
 from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Sequence
@@ -17,16 +20,18 @@ from billiard.einfo import ExceptionWithTraceback
 from celery import current_app, signals
 from celery._state import _get_active_apps
 from celery.app.task import Context
-from celery.exceptions import Ignore, Reject, Retry, Terminated
+from celery.exceptions import Ignore, Reject, Retry, TaskRevokedError, Terminated
 from celery.utils.serialization import get_pickled_exception
+from celery.worker import state as worker_state
 from kombu.exceptions import KombuError
 from kombu.serialization import prepare_accept_content
 
 from .. import _output
 from .._client import Boomerang
+from .._retries import log
 from ..errors import BoomerangError, NotFound, TooLate
 from ..models import Job, NewJob
-from ._claims import Claimer, HeldJob, dead_letter
+from ._claims import COMPLETE, RELEASE, Claimer, HeldJob, dead_letter
 from ._messages import from_payload, shorten, to_payload
 
 if TYPE_CHECKING:
@@ -35,6 +40,11 @@ if TYPE_CHECKING:
 DRIVER_TYPE = "boomerang"
 FAILURE_FIELD = "failure"
 """Makes a payload a failure record."""
+
+_RETRIED_MAX = 1_000
+# The IDs of the tasks that this worker has retried most recently.
+_retried: OrderedDict[str, None] = OrderedDict()
+_slots_to_free = 0
 
 
 def apps() -> list[Any]:
@@ -57,25 +67,100 @@ def _prepare_worker(sender: Any, **_: Any) -> None:
 
 
 @signals.task_received.connect
-def _watch_request(request: Any, **_: Any) -> None:
-    """Celery sends `task_failure` in the pool process, which cannot reach the lease."""
+def _watch_request(sender: Any, request: Any, **_: Any) -> None:
+    """Celery sends its other signals in the pool process, which cannot reach the lease."""
     if hasattr(request.message, "held_job"):
         # A reference cycle would keep each finished task's message in memory.
         reference = weakref.ref(request)
+        request.execute_using_pool = partial(_execute, reference, sender.controller.semaphore)
+        request.on_accepted = partial(_on_accepted, sender.pool.is_green, reference)
         request.on_failure = partial(_on_failure, reference)
         request.on_timeout = partial(_on_timeout, reference)
 
 
-def _on_failure(reference: weakref.ref[Any], info: Any, *arguments: Any, **options: Any) -> None:
+def _discard_if_obsolete(request: Any) -> bool:
+    held: HeldJob = request.message.held_job
+    if not held.settle_if_obsolete():
+        return False
+    # The job is settled, so this only makes the channel forget the message.
+    request.acknowledge()
+    is_cancelled = held.lease.stopped == "cancelled" and held.report is RELEASE
+    if is_cancelled or request.id in worker_state.revoked:
+        request._announce_revoked("revoked", False, None, False)
+    else:
+        # The task may have arrived again, with a new lease and the same ID.
+        current = worker_state.requests.get(request.id, request)
+        worker_state.task_ready(request)
+        if current is not request:
+            worker_state.requests[request.id] = current
+    return True
+
+
+def _execute(reference: weakref.ref[Any], semaphore: Any, pool: Any, **options: Any) -> Any:
+    """The prefork pool gets a task once a process is free."""
+    global _slots_to_free
+    request: Any = reference()
+    if not _discard_if_obsolete(request):
+        return type(request).execute_using_pool(request, pool, **options)
+    # Freeing the slot executes the next request. Celery's own way to discard one is recursive, so
+    # it would overflow the stack after an outage.
+    if semaphore:
+        _slots_to_free += 1
+        if _slots_to_free == 1:
+            try:
+                while _slots_to_free:
+                    semaphore.release()
+                    _slots_to_free -= 1
+            finally:
+                _slots_to_free = 0
+    return None
+
+
+def _on_accepted(is_green: bool, reference: weakref.ref[Any], pid: int, time: float) -> None:
+    """The other pools let a task wait, and call this on its thread just before they start it."""
     if request := reference():
-        error = info.exception
-        error = error.exc if isinstance(error, ExceptionWithTraceback) else error
-        is_requeued = isinstance(error, Reject) and error.requeue
-        if not is_requeued and not isinstance(error, (Retry, Ignore, Terminated)):
-            error = get_pickled_exception(error)
-            text = "".join(traceback.format_exception_only(type(error), error)).strip()
-            _record_failure(request, text, str(info.traceback))
-        type(request).on_failure(request, info, *arguments, **options)
+        if (is_green or pid == os.getpid()) and _discard_if_obsolete(request):
+            # Any other exception would be printed.
+            raise sys.modules["greenlet"].GreenletExit if is_green else TaskRevokedError
+        request.message.held_job.has_started = True
+        type(request).on_accepted(request, pid, time)
+
+
+def _on_failure(reference: weakref.ref[Any], info: Any, *arguments: Any, **options: Any) -> None:
+    request = reference()
+    if not request:
+        return
+    held: HeldJob = request.message.held_job
+    error = info.exception
+    error = error.exc if isinstance(error, ExceptionWithTraceback) else error
+    events: set[str] = set()
+
+    def send_event(name: str, **fields: Any) -> None:
+        events.add(name)
+        type(request).send_event(request, name, **fields)
+
+    # If a pool process has died, only the events tell whether Celery considers the task failed.
+    request.send_event = send_event
+    with held.postponing_settlement():
+        try:
+            type(request).on_failure(request, info, *arguments, **options)
+        finally:
+            del request.send_event
+            is_requeued = isinstance(error, Reject) and error.requeue
+            if not (
+                is_requeued
+                or isinstance(error, (Retry, Ignore, Terminated))
+                or events & {"task-retried", "task-succeeded"}
+            ):
+                error = get_pickled_exception(error)
+                text = "".join(traceback.format_exception_only(type(error), error)).strip()
+                _record_failure(request, text, str(info.traceback))
+    if "task-retried" in events:
+        _retried[request.id] = _retried.pop(request.id, None)
+        if len(_retried) > _RETRIED_MAX:
+            _retried.popitem(last=False)
+        if request.id in worker_state.revoked:
+            cancel_revoked_retries(held.claimer.channel)
 
 
 def _on_timeout(reference: weakref.ref[Any], soft: bool, timeout: float) -> None:
@@ -91,7 +176,7 @@ def _record_failure(request: Any, error: str, stack: str) -> None:
         return
     failure = {"error": _output._error_text(error), "stack": _output.stack_tail(stack)}
     transport = held.claimer.channel.connection
-    if not held.set_failure(dead_letter(**failure)) and request.acknowledged and transport:
+    if not held.set_failure(dead_letter(**failure)) and held.report is COMPLETE and transport:
         job = held.lease.job
         record: NewJob = {
             "queue": job.queue,
@@ -113,15 +198,44 @@ def was_retried(client: Boomerang, job: Job) -> bool:
     return False
 
 
-def cancel_waiting(channel: Channel, task_ids: Sequence[str]) -> None:
-    """Revokes the tasks that no worker has yet. Workers would forget them when they restart."""
+def cancel_jobs(channel: Channel, task_ids: Sequence[str]) -> None:
+    """Makes revoking durable. Workers would forget the tasks when they restart.
+
+    A job that a worker holds is cancelled once it is released, or its lease expires.
+    """
     client: Boomerang = channel.connection.publisher
     for task_id in task_ids:
         for listed in client.list_jobs({"label": f"task_id={shorten(task_id)}", "finished": False}):
             with suppress(NotFound, TooLate):
-                raw = listed.state != "running" and _message_of(client.get_job(listed.id), task_id)
+                raw = _message_of(client.get_job(listed.id), task_id)
                 if raw and not client.cancel_job(listed.id).in_flight:
                     _announce_revoked(channel.Message(raw, channel=channel))
+
+
+def cancel_revoked_retries(channel: Channel) -> None:
+    """A running task may create the job for its retry after `revoke` has looked for jobs.
+
+    The worker can learn of the two in either order, so call this after each.
+    """
+    for task_id in list(_retried):
+        if task_id in worker_state.revoked and channel.connection:
+            try:
+                cancel_jobs(channel, [task_id])
+                _retried.pop(task_id, None)
+            except Exception as error:
+                log.warning("retry of revoked task not cancelled task=%s error=%s", task_id, error)
+
+
+def announce_revoked_prefetched(channel: Channel) -> None:
+    """Call this before a channel releases its jobs, because no worker gets a cancelled one."""
+    for held in list(channel.qos.held.values()):
+        task_id = held.lease.job.labels.get("task_id", "")
+        if task_id in worker_state.revoked and not held.has_started:
+            try:
+                if raw := _message_of(held.lease.job, task_id):
+                    _announce_revoked(channel.Message(raw, channel=channel))
+            except Exception as error:
+                log.warning("task not marked as revoked task=%s error=%s", task_id, error)
 
 
 def _message_of(job: Job, task_id: str) -> Any:

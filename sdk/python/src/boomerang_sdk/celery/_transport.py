@@ -107,7 +107,7 @@ class Channel(virtual.Channel):
             self.connection.events.add(message)
         elif self.typeof(exchange).type == "fanout":
             self._broadcast(exchange, message)
-        elif exchange and exchange.endswith(CONTROL_SUFFIX):
+        elif exchange and exchange.endswith(CONTROL_SUFFIX) and not is_task:
             self._send_to(exchange, message, [digest(f"{routing_key}.{exchange}")])
         elif is_task and not queues:
             raise LookupError(
@@ -128,7 +128,7 @@ class Channel(virtual.Channel):
         ]
         self._send_to(exchange, message, addresses)
         if command.get("method") in ("revoke", "terminate") and not wanted:
-            _tasks.cancel_waiting(self, maybe_list(command["arguments"].get("task_id")) or ())
+            _tasks.cancel_jobs(self, maybe_list(command["arguments"].get("task_id")) or ())
 
     def _command(self, message: Any) -> Any:
         with suppress(KombuError):
@@ -181,30 +181,38 @@ class Channel(virtual.Channel):
         **_: Any,
     ) -> None:
         """The first job creates the queue."""
-        if queue.endswith(CONTROL_SUFFIX) or queue.startswith(self.connection.event_prefixes):
-            self.connection.subscriptions.setdefault(queue, set())
-        elif auto_delete and "x-expires" in (arguments or {}):
+        may_listen = queue.endswith(CONTROL_SUFFIX) or queue.startswith(
+            self.connection.event_prefixes
+        )
+        if auto_delete and "x-expires" in (arguments or {}) and not may_listen:
             raise NotImplementedError(
                 f"queue {queue!r}: Boomerang has no temporary queues, "
                 "so the rpc:// result backend is unavailable; use another one"
             )
-        elif auto_delete or exclusive:
+        if auto_delete or exclusive:
             self.connection.short_lived_queues.add(queue)
 
     def queue_bind(
         self, queue: str, exchange: Any = None, routing_key: str = "", *rest: Any, **options: Any
     ) -> None:
-        subscriptions = self.connection.subscriptions
-        exchange_type = self.typeof(exchange).type
-        if queue in subscriptions or (
-            exchange_type == "fanout" and queue in self.connection.short_lived_queues
-        ):
-            pattern = {"fanout": "#", "topic": routing_key}.get(exchange_type)
-            subscriptions.setdefault(queue, set()).add((exchange, pattern))
+        if self._is_subscription(queue, exchange or ""):
+            pattern = {"fanout": "#", "topic": routing_key}.get(self.typeof(exchange).type)
+            self.connection.subscriptions.setdefault(queue, set()).add((exchange, pattern))
         else:
             super().queue_bind(queue, exchange, routing_key, *rest, **options)
 
+    def _is_subscription(self, queue: str, exchange: str) -> bool:
+        """The queue's name alone does not tell, because a task queue can have any."""
+        transport = self.connection
+        if exchange in transport.event_exchanges:
+            return queue.startswith(transport.event_prefixes)
+        is_control = exchange.endswith(CONTROL_SUFFIX) and queue.endswith(f".{exchange}")
+        if self.typeof(exchange).type == "fanout":
+            return is_control or queue in transport.short_lived_queues
+        return is_control and exchange.startswith("reply.")
+
     def queue_delete(self, queue: str, *arguments: Any, **options: Any) -> None:
+        self.connection.short_lived_queues.discard(queue)
         if self.connection.subscriptions.pop(queue, None) is None:
             super().queue_delete(queue, *arguments, **options)
 
@@ -229,7 +237,7 @@ class Channel(virtual.Channel):
         if queue not in self._getters:
             self._getters[queue] = self._start_claimer([queue], 0)
         while held := self._getters[queue].claim_one():
-            if message := self._accept(held, no_ack):
+            if not held.settle_if_obsolete() and (message := self._accept(held, no_ack)):
                 return message
         return None
 
@@ -246,11 +254,17 @@ class Channel(virtual.Channel):
 
     def _listen(self, queue: str, callback: Any, consumer_tag: str) -> None:
         transport = self.connection
+
+        def receive(raw: Any) -> None:
+            callback(self.Message(raw, channel=self))
+            if queue.endswith(CONTROL_SUFFIX):
+                _tasks.cancel_revoked_retries(self)
+
         for exchange, routing_key in transport.subscriptions[queue]:
             listener = Listener(
                 transport.publisher,
                 transport.inbox,
-                lambda raw: callback(self.Message(raw, channel=self)),
+                receive,
                 queue=queue,
                 exchange=exchange,
                 routing_key=routing_key,
@@ -340,6 +354,8 @@ class Channel(virtual.Channel):
         # A forked process has neither the threads nor the leases.
         if self._pid != os.getpid():
             self._claimers, self._claimer = [], None
+        if self._claimers and not self.closed:
+            _tasks.announce_revoked_prefetched(self)
         for claimer in self._claimers:
             claimer.release_all()
         for claimer in self._claimers:
