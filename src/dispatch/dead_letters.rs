@@ -296,8 +296,7 @@ impl DeadLetterExpiry {
         if slots.and_then(|row| row.migration).is_some_and(|migration| {
             shard == Some(migration.slot_move.from) || shard == Some(migration.slot_move.to)
         }) {
-            // During a slot migration, the usage counters include rows that are not stored in this
-            // shard.
+            // During a slot migration, the shard stores dead letters that it does not own or count.
             return Ok(false);
         }
         let retention = deps.leader_state.settings().dead_letters;

@@ -62,6 +62,7 @@ pub(crate) async fn run(
             // restart the scans.
             idempotency_from = Key::first();
             dead_letters.restart_scan();
+            runs_from = None;
             owned = now_owned;
         }
         let expired_data = blocking::in_place(|| find_expired(group, deps, &mut idempotency_from))?;

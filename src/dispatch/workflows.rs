@@ -87,8 +87,8 @@ impl Observer for RunReporter {
 }
 
 /// Proposes the removal of a batch of expired runs, and returns whether there may be more. `from`
-/// is the first key found by the previous scan. Starting there skips the tombstones of runs that
-/// were already removed.
+/// is the first key that the previous scan has left. Starting there skips the tombstones of runs
+/// that were already removed, and the runs of migrating slots.
 pub(crate) async fn prune_expired(
     group: GroupId,
     deps: &DispatchDeps,
@@ -98,8 +98,17 @@ pub(crate) async fn prune_expired(
     if let Some(from) = from.take().filter(|from| *from < range.until) {
         range.from = from;
     }
-    let rows = blocking::in_place(|| range.scan(&deps.store, PRUNE_BATCH_MAX))?;
-    *from = rows.first().map(|(key, ())| Key::run_expiry(group, key.at_ms, key.id).into());
+    let mut rows = blocking::in_place(|| range.scan(&deps.store, PRUNE_BATCH_MAX))?;
+    let key_of =
+        |(key, ()): &(table::RunExpiry, ())| Key::run_expiry(group, key.at_ms, key.id).into();
+    let last_key = rows.last().map(key_of);
+    let is_full = rows.len() == PRUNE_BATCH_MAX;
+    let owned = deps.proposer.slots().owned(group)?;
+    rows.retain(|(key, ())| owned.contains(key.id.slot()));
+    *from = rows.first().map(key_of).or(last_key);
+    if rows.is_empty() {
+        return Ok(is_full);
+    }
     let mut proposals = Vec::new();
     for (key, ()) in rows {
         let run = blocking::in_place(|| Key::run(group, key.id).read(&deps.store))?;

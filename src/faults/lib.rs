@@ -74,6 +74,8 @@ faults! {
     /// A shard that receives slots ignores the previous owner's time, dispatch watermark and
     /// fencing term.
     IgnoreMigrationWatermarks = "ignore-migration-watermarks",
+    /// A migration's source does not log the changes that are made while its slots are copied.
+    DropMigratedChange = "drop-migrated-change",
     /// A leader writes its newest storage format before all nodes can read it.
     UpgradeFormatEarly = "upgrade-format-early",
     /// A due-time index scan misses new rows that sort before the index's recorded start

@@ -148,17 +148,19 @@ fn survey_replica(
     })
 }
 
-/// Returns the request, without any migrated rows, if it affects which shard owns a slot.
-fn ownership_change(mut request: Request) -> Option<Request> {
-    match &mut request {
+/// Returns the request if it affects which shard owns a slot.
+fn ownership_change(request: Request) -> Option<Request> {
+    match &request {
         Request::SlotMapUpdate(_) => {}
-        Request::Migration(migration) => match &mut migration.phase {
-            MigrationPhase::Import { policies, rows } => {
-                policies.clear();
-                rows.clear();
-            }
-            MigrationPhase::Release { .. } | MigrationPhase::Acquire { .. } => {}
+        Request::Migration(migration) => match &migration.phase {
+            MigrationPhase::Track { .. }
+            | MigrationPhase::Prepare { .. }
+            | MigrationPhase::Release { .. }
+            | MigrationPhase::Acquire { .. }
+            | MigrationPhase::Abandon { .. } => {}
             MigrationPhase::Probe
+            | MigrationPhase::Import(_)
+            | MigrationPhase::Deduct(_)
             | MigrationPhase::Clear { .. }
             | MigrationPhase::ConfigureFeeds(_) => return None,
         },

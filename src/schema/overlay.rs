@@ -40,6 +40,8 @@ pub struct Overlay<'a> {
     prefetched: KeyMap<Option<Vec<u8>>>,
     /// Deleted key ranges, which hide the rows of `base`.
     deleted_ranges: Vec<(Key, Key)>,
+    /// See [`Overlay::track_changes`].
+    changed_keys: Option<Vec<Key>>,
     format: Format,
     meter: Arc<WorkMeter>,
 }
@@ -70,6 +72,7 @@ impl<'a> Overlay<'a> {
             value_bytes: 0,
             prefetched: KeyMap::default(),
             deleted_ranges: Vec::new(),
+            changed_keys: None,
             format: Format::default(),
             meter,
         }
@@ -82,6 +85,22 @@ impl<'a> Overlay<'a> {
     /// Sets the format that later puts are encoded in.
     pub fn set_format(&mut self, format: Format) {
         self.format = format;
+    }
+
+    /// Collects the keys of later puts and deletes, but not of range deletions.
+    pub fn track_changes(&mut self) {
+        self.changed_keys.get_or_insert_default();
+    }
+
+    /// Stops tracking changes, and returns the keys, which may repeat.
+    pub fn take_changed_keys(&mut self) -> Vec<Key> {
+        self.changed_keys.take().unwrap_or_default()
+    }
+
+    fn note_change(&mut self, key: &Key) {
+        if let Some(keys) = &mut self.changed_keys {
+            keys.push(key.clone());
+        }
     }
 
     /// Reserves capacity for `rows` more writes, to avoid rehashing.
@@ -157,6 +176,7 @@ impl<'a> Overlay<'a> {
     pub fn put_encoded(&mut self, key: Key, value: Vec<u8>, flags: Flags) {
         self.meter.spend(1 + value.len() / BYTES_PER_UNIT);
         self.value_bytes += value.len();
+        self.note_change(&key);
         if !flags.is_written_once() {
             self.writes.insert(key, Write::Put(value));
             return;
@@ -194,6 +214,7 @@ impl<'a> Overlay<'a> {
 
     pub fn delete_encoded(&mut self, key: Key, flags: Flags) {
         self.meter.spend(1);
+        self.note_change(&key);
         if !flags.is_written_once() {
             self.writes.insert(key, Write::Delete);
             return;

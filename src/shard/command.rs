@@ -25,7 +25,7 @@ use crate::feed::FeedRequest;
 use crate::jobs::{JobReply, JobRequest};
 use crate::parking::WaitRequest;
 use crate::plan::{CalendarChange, NewTimetable, Plan, Review};
-use crate::slots::{Migration, MigrationWatermarks, SlotMapUpdate};
+use crate::slots::{Migration, PhaseOutcome, SlotMapUpdate};
 use crate::workflows::{RunReply, RunRequest};
 
 /// One Raft log entry: the requests that reached a shard while the previous entry was in flight.
@@ -91,7 +91,7 @@ impl Batch {
 ///   Administer       Done, Exists, NotFound, Stale, OutOfScope, Revoked, TooManyClients
 ///   AuditBatch, LogOut                                                          Done
 /// Slot migration
-///   Migration        Done, SlotsReleased, Exists
+///   Migration        Migration
 ///   SlotMapUpdate    Done, Exists
 /// Retention and history
 ///   Prune, Expire, DueIndexProbe, HistoryFull, Feed                             Done
@@ -659,7 +659,7 @@ pub enum Reply {
     /// The request succeeded and has no result to return.
     Done,
     /// The change was already made, or a conflicting change was made first. For example, the object
-    /// already exists or the migration phase was already applied. Nothing was changed.
+    /// already exists. Nothing was changed.
     Exists,
     /// The caller administers one namespace, but the action affects a client that has roles outside
     /// that namespace. Nothing was changed.
@@ -710,8 +710,7 @@ pub enum Reply {
     /// The request refers to a slot that this shard has released or not yet acquired. Nothing was
     /// changed.
     WrongShard,
-    /// The source shard released the slots. Carries its watermarks for the target shard.
-    SlotsReleased(MigrationWatermarks),
+    Migration(Box<PhaseOutcome>),
     /// The sender has reached the limit of unacknowledged create requests. Nothing was stored.
     TooManyUnacknowledged {
         limit: usize,

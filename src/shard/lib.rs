@@ -119,7 +119,8 @@ pub use plan::{CalendarChange, NewTimetable, Plan, Review, SkipRule, SkippedRang
 pub use recur::{CHILD_TASKS_MAX, needs_catch_up};
 pub use restore::{is_restored_task, may_have_restored_job, restored_rows, resume_if_overdue};
 pub use slots::{
-    MapPhase, Migration, MigrationPhase, MigrationWatermarks, SlotMapUpdate, owned_slots,
+    CopySource, Import, MapPhase, Migration, MigrationPhase, MigrationWatermarks, PhaseOutcome,
+    SlotMapUpdate, owned_slots,
 };
 use usage::Usage;
 
@@ -268,6 +269,7 @@ pub fn apply(
         policy_changes: BTreeMap::new(),
         payloads: PayloadChanges::default(),
         usage: Usage::new(),
+        is_importing: false,
         expiries: BTreeMap::new(),
         senders: BTreeMap::new(),
         new_key_holders: BTreeSet::new(),
@@ -277,6 +279,9 @@ pub fn apply(
         run_units: 0,
         effects: Vec::new(),
     };
+    if shard.owned.as_ref().is_some_and(|owned| owned.outgoing.is_some()) {
+        shard.rows.track_changes();
+    }
     let mut replies = Vec::with_capacity(requests.len());
     let mut requests = requests.into_iter();
     for _ in 0..requests.len().div_ceil(PREFETCH_BATCH_SIZE) {
@@ -303,6 +308,7 @@ pub fn apply(
     shard.store_senders();
     shard.store_partitions()?;
     shard.store_concurrency_keys();
+    shard.log_migrating_changes();
     Ok(Applied { replies, effects: shard.effects })
 }
 
@@ -336,6 +342,8 @@ struct Shard<'a, 'b> {
     policy_changes: BTreeMap<PolicyId, i64>,
     payloads: PayloadChanges,
     usage: Usage,
+    /// Whether `usage` and the counters in `meta` are those of an import for the moment.
+    is_importing: bool,
     /// The idempotency keys added by this batch, by expiry time.
     expiries: BTreeMap<InstantMs, Vec<IdempotencyHash>>,
     /// The deduplication state of each sender (client instance) that has create requests in this

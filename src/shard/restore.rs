@@ -86,6 +86,8 @@ pub fn restored_rows(
 fn fence_off(meta: &mut ShardMetaRow, owned: &mut OwnedRow, now_ms: InstantMs) {
     meta.watermark_ms = meta.watermark_ms.max(now_ms);
     meta.rollback_ms = now_ms;
+    // The target of a migration may have copied writes that this shard has lost.
+    owned.outgoing.take_if(|outgoing| outgoing.number > owned.last_migration);
     if !Fault::KeepRestoredFence.is_on() {
         owned.fence_base = owned.fence_base.max(now_ms);
     }

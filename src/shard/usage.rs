@@ -111,6 +111,7 @@ impl Shard<'_, '_> {
         use std::collections::btree_map::Entry;
         Ok(match self.usage.entry(owner) {
             Entry::Occupied(occupied) => occupied.into_mut(),
+            Entry::Vacant(vacant) if self.is_importing => vacant.insert(UsageRow::default()),
             Entry::Vacant(vacant) => {
                 let stored = self.rows.get(&Key::usage(self.group, owner))?;
                 vacant.insert(stored.unwrap_or_default())

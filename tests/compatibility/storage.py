@@ -31,8 +31,8 @@ from objects import ObjectSet
 
 SCHEMA = "src/schema/table/mod.rs"
 # Markers without a value, which exist only while a node removes or replaces one of its replicas, or
-# after a bug.
-UNRECORDED_KINDS = {"log_retired", "log_lost", "skipped_entry"}
+# after a bug. `changes` is a plain list of keys, and exists only while a shard's slots are copied.
+UNRECORDED_KINDS = {"log_retired", "log_lost", "skipped_entry", "changes"}
 CLUSTER = ["node-1", "node-2", "node-3"]
 
 # One command cannot evaluate all steps after the signal, so the run stores a worklist.

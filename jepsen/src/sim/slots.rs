@@ -9,12 +9,11 @@ use std::time::Duration;
 
 use boomerang_cluster::RequestError;
 use boomerang_cluster::rebalance::local::LocalMigrator;
-use boomerang_cluster::rebalance::phases::{Migrator, PhaseOutcome, PhaseSender, RowPage};
+use boomerang_cluster::rebalance::phases::{Migrator, PageRequest, PhaseSender, RowPage, Transfer};
 use boomerang_core::locks::Mutex;
 use boomerang_core::{GroupId, ShardId, SlotMove, SlotSet};
 use boomerang_dispatch::propose::Proposal;
-use boomerang_shard::{MapPhase, Migration, Request, SlotMapUpdate};
-use bytes::Bytes;
+use boomerang_shard::{MapPhase, Migration, MigrationPhase, PhaseOutcome, Request, SlotMapUpdate};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use rand::RngExt;
@@ -31,7 +30,11 @@ const PAUSE_MS: (u64, u64) = (100, 900);
 const LATENCY_MS: (u64, u64) = (1, 5);
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// Probability that a response is lost.
-const RESPONSE_LOSS_RATE: f64 = 0.1;
+const RESPONSE_LOSS_RATE: f64 = 0.05;
+/// Probability that a failed migration is abandoned, if it still can be.
+const ABANDON_RATE: f64 = 0.1;
+/// Pages are small, so that writes and faults fall between them.
+const PAGE_ROWS: (usize, usize) = (128, 1_024);
 
 /// Sends migration phases to the shard leaders.
 struct SimMigrator {
@@ -102,14 +105,9 @@ impl Migrator for SimMigrator {
     fn rows(
         &self,
         group: GroupId,
-        slots: SlotSet,
-        after: Bytes,
-        keys_only: bool,
+        request: PageRequest,
     ) -> BoxFuture<'_, Result<RowPage, RequestError>> {
-        self.call(group, async move |local: LocalMigrator| {
-            local.rows(group, slots, after, keys_only).await
-        })
-        .boxed()
+        self.call(group, async move |local: LocalMigrator| local.rows(group, request).await).boxed()
     }
 }
 
@@ -139,22 +137,40 @@ pub async fn run_migrations(world: Arc<World>, stop: CancellationToken) {
         let migration = SlotMove { slots: chosen_slots, from, to };
         let detail = format!("{} slots from shard {from} to shard {to}", migration.slots.len());
         world.record_fault("slots", FaultStage::Begin, detail.clone());
-        let sender = PhaseSender { migrator: &migrator, number, initial_shards };
-        while sender.transfer_slots(&migration).await.is_err() {
-            sleep(RETRY_INTERVAL).await;
+        let page_rows_max = rng.random_range(PAGE_ROWS.0..PAGE_ROWS.1);
+        let sender = PhaseSender {
+            migrator: &migrator,
+            number,
+            initial_shards,
+            slot_move: &migration,
+            page_rows_max,
+        };
+        let transfer = loop {
+            match sender.transfer_slots().await {
+                Ok(transfer) => break transfer,
+                Err(_) if rng.random_bool(ABANDON_RATE) => {
+                    let abandon = MigrationPhase::Abandon { slots: migration.slots.clone() };
+                    let _ = sender.send(from, abandon).await;
+                }
+                Err(_) => sleep(RETRY_INTERVAL).await,
+            }
+        };
+        let mut map_phases = vec![MapPhase::Begin(migration.clone())];
+        if let Transfer::Acquired(_) = transfer {
+            world.set_slots(slots.reassigned(&migration.slots, to));
+            map_phases.extend([MapPhase::Commit(number), MapPhase::End(number)]);
+        } else {
+            map_phases.push(MapPhase::Abandon(number));
         }
-        world.set_slots(slots.reassigned(&migration.slots, to));
         if world.plan.flows.is_some() {
-            for phase in [
-                MapPhase::Begin(migration.clone()),
-                MapPhase::Commit(number),
-                MapPhase::End(number),
-            ] {
+            for phase in map_phases {
                 migrator.update_slot_map(phase).await;
             }
         }
-        while sender.clear_source(&migration).await.is_err() {
-            sleep(RETRY_INTERVAL).await;
+        if let Transfer::Acquired(totals) = transfer {
+            while sender.clear_source(totals.clone()).await.is_err() {
+                sleep(RETRY_INTERVAL).await;
+            }
         }
         world.record_fault("slots", FaultStage::End, detail);
     }

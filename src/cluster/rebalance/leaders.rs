@@ -4,16 +4,14 @@
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use boomerang_core::{GroupId, SlotSet};
+use boomerang_core::GroupId;
 use boomerang_dispatch::propose::ProposeError;
 use boomerang_raft::identity::PeerChannel;
 use boomerang_raft::peer_service::internal;
 use boomerang_schema::codec;
-use boomerang_schema::rows::PolicyRow;
-use boomerang_shard::Migration;
+use boomerang_shard::{Migration, PhaseOutcome};
 use boomerang_wire::peer;
-use boomerang_wire::peer::migration_rows_response::Result as RowsResult;
-use boomerang_wire::peer::migration_step_response::Result as PhaseResult;
+use boomerang_wire::peer::migration_response::Result as MigrationResult;
 use boomerang_wire::peer::migrations_client::MigrationsClient;
 use boomerang_wire::peer::migrations_server::{Migrations, MigrationsServer};
 use bytes::Bytes;
@@ -24,7 +22,7 @@ use tokio_util::task::AbortOnDropHandle;
 use tonic::{Request, Response, Status};
 
 use super::local::LocalMigrator;
-use super::phases::{Migrator, PhaseOutcome, RowPage};
+use super::phases::{Migrator, PageRequest, RowPage};
 use crate::error::{RequestError, invalid_argument};
 use crate::nodes::group_id;
 use crate::{Cluster, LeaderHint};
@@ -81,20 +79,45 @@ impl ClusterMigrator {
         codec::encode(self.local.store.formats().write_format(), value).into()
     }
 
-    /// Converts an error into a not-leader response with a leader hint, or into a gRPC status.
-    fn rejection(&self, group: GroupId, error: RequestError) -> Result<peer::NotLeader, Status> {
-        if !matches!(error, RequestError::Propose(ProposeError::NotLeader { .. })) {
-            return Err(error.into());
+    /// Waits for the response of another node, and decodes it.
+    async fn receive<T: codec::Stored>(
+        &self,
+        group: GroupId,
+        node: u64,
+        call: impl Future<Output = Result<Response<peer::MigrationResponse>, Status>>,
+    ) -> Result<T, RequestError> {
+        let no_response = || RequestError::Failed(format!("no response from node {node}"));
+        match timeout(RESPONSE_TIMEOUT, call).await.map_err(|_| no_response())??.into_inner().result
+        {
+            Some(MigrationResult::Body(body)) => Ok(codec::decode(&body)?),
+            Some(MigrationResult::NotLeader(hint)) => Err(self.handle_not_leader(group, &hint)),
+            None => Err(no_response()),
         }
-        let leader =
-            self.cluster.leader(group).filter(|leader| leader.node_id != self.cluster.node_id());
-        let (leader_node, term) = leader.map_or((0, 0), |leader| (leader.node_id, leader.term));
-        Ok(peer::NotLeader { group: group.0.into(), leader_node, term })
     }
-}
 
-fn no_response(node: u64) -> RequestError {
-    RequestError::Failed(format!("no response from node {node}"))
+    /// Encodes a result for another node. Any error but `NotLeader` becomes a gRPC status.
+    fn respond<T: codec::Stored>(
+        &self,
+        group: GroupId,
+        result: Result<T, RequestError>,
+    ) -> Result<Response<peer::MigrationResponse>, Status> {
+        let result = match result {
+            Ok(body) => MigrationResult::Body(self.encode(&body)),
+            Err(RequestError::Propose(ProposeError::NotLeader { .. })) => {
+                let leader = self.cluster.leader(group);
+                let leader = leader.filter(|leader| leader.node_id != self.cluster.node_id());
+                let (leader_node, term) =
+                    leader.map_or((0, 0), |leader| (leader.node_id, leader.term));
+                MigrationResult::NotLeader(peer::NotLeader {
+                    group: group.0.into(),
+                    leader_node,
+                    term,
+                })
+            }
+            Err(error) => return Err(error.into()),
+        };
+        Ok(Response::new(peer::MigrationResponse { result: Some(result) }))
+    }
 }
 
 impl Migrator for ClusterMigrator {
@@ -108,58 +131,23 @@ impl Migrator for ClusterMigrator {
                 return self.local.apply_phase(group, phase).await;
             };
             let request =
-                peer::MigrationStepRequest { group: group.0.into(), step: self.encode(&phase) };
-            let mut client = self.client(node)?;
-            let response = timeout(RESPONSE_TIMEOUT, client.step(request))
-                .await
-                .map_err(|_| no_response(node))?;
-            match response?.into_inner().result {
-                Some(PhaseResult::Done(watermarks)) if watermarks.is_empty() => {
-                    Ok(PhaseOutcome::Done)
-                }
-                Some(PhaseResult::Done(watermarks)) => {
-                    Ok(PhaseOutcome::Released(codec::decode(&watermarks)?))
-                }
-                Some(PhaseResult::AlreadyFinished(_)) => Ok(PhaseOutcome::AlreadyFinished),
-                Some(PhaseResult::NotLeader(hint)) => Err(self.handle_not_leader(group, &hint)),
-                None => Err(no_response(node)),
-            }
+                peer::MigrationRequest { group: group.0.into(), body: self.encode(&phase) };
+            self.receive(group, node, self.client(node)?.apply_phase(request)).await
         })
     }
 
     fn rows(
         &self,
         group: GroupId,
-        slots: SlotSet,
-        after: Bytes,
-        keys_only: bool,
+        page: PageRequest,
     ) -> BoxFuture<'_, Result<RowPage, RequestError>> {
         Box::pin(async move {
             let Some(node) = self.remote_leader(group)? else {
-                return self.local.rows(group, slots, after, keys_only).await;
+                return self.local.rows(group, page).await;
             };
-            let slots = self.encode(&slots);
             let request =
-                peer::MigrationRowsRequest { group: group.0.into(), slots, after, keys_only };
-            let mut client = self.client(node)?;
-            let response = timeout(RESPONSE_TIMEOUT, client.rows(request))
-                .await
-                .map_err(|_| no_response(node))?;
-            match response?.into_inner().result {
-                Some(RowsResult::Rows(page)) if page.keys.len() == page.values.len() => {
-                    let policies = page
-                        .policies
-                        .iter()
-                        .map(|row| codec::decode::<PolicyRow>(row).map(|row| row.policy));
-                    Ok(RowPage {
-                        rows: page.keys.into_iter().zip(page.values).collect(),
-                        policies: policies.collect::<Result<_, _>>()?,
-                        resume_after: page.resume_after,
-                    })
-                }
-                Some(RowsResult::NotLeader(hint)) => Err(self.handle_not_leader(group, &hint)),
-                _ => Err(no_response(node)),
-            }
+                peer::MigrationRequest { group: group.0.into(), body: self.encode(&page) };
+            self.receive(group, node, self.client(node)?.read_rows(request)).await
         })
     }
 }
@@ -209,53 +197,31 @@ impl MigrationService {
 
 #[tonic::async_trait]
 impl Migrations for MigrationService {
-    async fn step(
+    async fn apply_phase(
         &self,
-        request: Request<peer::MigrationStepRequest>,
-    ) -> Result<Response<peer::MigrationStepResponse>, Status> {
-        let peer::MigrationStepRequest { group, step: phase } = request.into_inner();
+        request: Request<peer::MigrationRequest>,
+    ) -> Result<Response<peer::MigrationResponse>, Status> {
+        let peer::MigrationRequest { group, body } = request.into_inner();
         let migrator = self.migrator()?;
         let group = group_id(group)?;
-        let phase = codec::decode(&phase).map_err(invalid_argument)?;
-        migrator
-            .local
+        let phase = codec::decode(&body).map_err(invalid_argument)?;
+        let local = migrator.local.clone();
+        local
             .validate_phase(group, &phase)
             .map_err(|error| Status::failed_precondition(error.to_string()))?;
-        let local = migrator.local.clone();
-        let result = match self.run(async move { local.apply_phase(group, phase).await }).await? {
-            Ok(PhaseOutcome::Done) => PhaseResult::Done(Bytes::new()),
-            Ok(PhaseOutcome::Released(watermarks)) => {
-                PhaseResult::Done(migrator.encode(&watermarks))
-            }
-            Ok(PhaseOutcome::AlreadyFinished) => PhaseResult::AlreadyFinished(true),
-            Err(failure) => PhaseResult::NotLeader(migrator.rejection(group, failure)?),
-        };
-        Ok(Response::new(peer::MigrationStepResponse { result: Some(result) }))
+        migrator
+            .respond(group, self.run(async move { local.apply_phase(group, phase).await }).await?)
     }
 
-    async fn rows(
+    async fn read_rows(
         &self,
-        request: Request<peer::MigrationRowsRequest>,
-    ) -> Result<Response<peer::MigrationRowsResponse>, Status> {
-        let peer::MigrationRowsRequest { group, slots, after, keys_only } = request.into_inner();
+        request: Request<peer::MigrationRequest>,
+    ) -> Result<Response<peer::MigrationResponse>, Status> {
+        let peer::MigrationRequest { group, body } = request.into_inner();
         let migrator = self.migrator()?;
         let group = group_id(group)?;
-        let slots = codec::decode(&slots).map_err(invalid_argument)?;
+        let page = codec::decode(&body).map_err(invalid_argument)?;
         let local = migrator.local.clone();
-        let result = match self
-            .run(async move { local.rows(group, slots, after, keys_only).await })
-            .await?
-        {
-            Ok(RowPage { rows, policies, resume_after }) => {
-                let (keys, values) = rows.into_iter().unzip();
-                let policies = policies
-                    .into_iter()
-                    .map(|policy| migrator.encode(&PolicyRow { policy, tasks: 0 }))
-                    .collect();
-                RowsResult::Rows(peer::RowPage { keys, values, policies, resume_after })
-            }
-            Err(failure) => RowsResult::NotLeader(migrator.rejection(group, failure)?),
-        };
-        Ok(Response::new(peer::MigrationRowsResponse { result: Some(result) }))
+        migrator.respond(group, self.run(async move { local.rows(group, page).await }).await?)
     }
 }

@@ -6,15 +6,14 @@
 //! coordinator keeps no state of its own. A new coordinator resumes from the recorded progress and
 //! may repeat phases.
 //!
-//! Between migrations, the coordinator pauses for as long as the last one took. The pauses leave
-//! time for list requests, which return complete results only while no slot is migrating.
-//!
 //! - [`phases`]: the sequence of phases in one migration, independent of the transport.
 //! - [`leaders`]: routes a phase to the shard's leader, on this node or another.
-//! - [`local`]: executes phases and reads slot rows on the leader.
+//! - [`local`]: executes phases on the leader.
+//! - `pages`: reads the rows of migrating slots.
 
 pub mod leaders;
 pub mod local;
+mod pages;
 pub mod phases;
 
 use std::time::Duration;
@@ -24,7 +23,7 @@ use boomerang_dispatch::propose::Proposal;
 use boomerang_schema::keys::Key;
 use boomerang_shard::{MapPhase, MigrationPhase, Reply, Request, SlotMapUpdate};
 use leaders::ClusterMigrator;
-use phases::PhaseSender;
+use phases::{PAGE_ROWS_MAX, PhaseSender, Transfer};
 use tokio::time::{Instant, timeout};
 
 use crate::error::RequestError;
@@ -36,9 +35,9 @@ const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// How long a migration may keep failing before a warning is logged, and the interval between
 /// warnings.
 const WARN_INTERVAL: Duration = Duration::from_secs(10);
-/// Maximum number of slots in one migration. Slots are unavailable while they migrate, so each
-/// migration briefly affects up to 1/64 of the cluster's data.
-const SLOTS_PER_MIGRATION: usize = 64;
+/// Maximum number of slots in one migration, whose rows are stored twice until it ends. Each
+/// migration scans the source's tasks, so smaller ones would cost more in total.
+const SLOTS_PER_MIGRATION: usize = 256;
 
 /// Coordinates migrations whenever this node leads the system shard. Runs until dropped.
 pub async fn run(migrator: ClusterMigrator) {
@@ -47,24 +46,20 @@ pub async fn run(migrator: ClusterMigrator) {
     let mut warned_at = Instant::now();
     loop {
         changes.mark_unchanged();
-        let started_at = Instant::now();
-        match advance(&migrator).await {
-            Ok(true) => {
-                failing_since = None;
-                tokio::time::sleep(started_at.elapsed()).await;
-            }
+        match advance_while_coordinator(&migrator).await {
+            Ok(true) => failing_since = None,
             Ok(false) => {
                 failing_since = None;
                 let _ = timeout(POLL_INTERVAL, changes.changed()).await;
             }
             Err(error) => {
-                let since = *failing_since.get_or_insert(started_at);
+                let since = *failing_since.get_or_insert_with(Instant::now);
                 if since.elapsed() >= WARN_INTERVAL && warned_at.elapsed() >= WARN_INTERVAL {
                     warned_at = Instant::now();
                     tracing::warn!(
                         %error,
                         stuck_ms = since.elapsed().as_millis(),
-                        "slot migration is stuck, tasks in the migrating slots are delayed"
+                        "slot migration is stuck"
                     );
                 } else {
                     tracing::debug!(%error, "slot migration failed, retrying");
@@ -75,11 +70,27 @@ pub async fn run(migrator: ClusterMigrator) {
     }
 }
 
+fn is_coordinator(migrator: &ClusterMigrator) -> bool {
+    let group = migrator.local().groups.get(GroupId::SYSTEM);
+    group.is_some_and(|group| group.leads(Duration::ZERO).is_some())
+}
+
+/// Like [`advance`], but stops a long copy if another node takes over, so that they do not compete.
+async fn advance_while_coordinator(migrator: &ClusterMigrator) -> Result<bool, RequestError> {
+    let mut advancing = std::pin::pin!(advance(migrator));
+    loop {
+        match timeout(POLL_INTERVAL, &mut advancing).await {
+            Ok(result) => return result,
+            Err(_) if is_coordinator(migrator) => {}
+            Err(_) => return Ok(false),
+        }
+    }
+}
+
 /// Starts the next migration or finishes the current one. Returns whether there was any work.
 async fn advance(migrator: &ClusterMigrator) -> Result<bool, RequestError> {
     let local = migrator.local();
-    let group = local.groups.get(GroupId::SYSTEM);
-    if group.is_none_or(|group| group.leads(Duration::ZERO).is_none()) {
+    if !is_coordinator(migrator) {
         return Ok(false);
     }
     // This read may be stale, if a previous leader's entries are not applied yet. That is safe,
@@ -94,37 +105,49 @@ async fn advance(migrator: &ClusterMigrator) -> Result<bool, RequestError> {
         })));
         local.proposer.submit_and_wait(GroupId::SYSTEM, proposal).await
     };
-    let sender = |number| PhaseSender { migrator, number, initial_shards };
-    match row.migration.clone() {
+    let sender = |number, slot_move| PhaseSender {
+        migrator,
+        number,
+        initial_shards,
+        slot_move,
+        page_rows_max: PAGE_ROWS_MAX,
+    };
+    let slot_move;
+    match &row.migration {
         Some(migration) => {
             let SlotMove { ref slots, from, to } = migration.slot_move;
-            let sender = sender(row.last_migration);
+            let number = row.last_migration;
+            let sender = sender(number, &migration.slot_move);
+            // The target shard must have the history feed settings before it owns slots. This read
+            // includes every change before the migration began. A later change is sent to the
+            // target shard directly.
+            let feeds = Key::feed_settings(GroupId::SYSTEM).read(&local.store);
+            if let Some(feeds) = feeds?.filter(|_| !migration.transferred) {
+                sender.send(to, MigrationPhase::ConfigureFeeds(feeds)).await?;
+            }
+            let Transfer::Acquired(totals) = sender.transfer_slots().await? else {
+                tracing::info!(slots = slots.len(), %from, %to, "slot migration starts again after a rollback");
+                record(MapPhase::Abandon(number)).await?;
+                return Ok(true);
+            };
             if !migration.transferred {
-                // The target shard must have the history feed settings before it owns slots. This
-                // read includes every change before the migration began. A later change is sent to
-                // the target shard directly.
-                let feeds = Key::feed_settings(GroupId::SYSTEM).read(&local.store);
-                if let Some(feeds) = feeds? {
-                    sender.send(to, MigrationPhase::ConfigureFeeds(feeds)).await?;
-                }
-                sender.transfer_slots(&migration.slot_move).await?;
-                if record(MapPhase::Commit(row.last_migration)).await? != Reply::Done {
+                if record(MapPhase::Commit(number)).await? != Reply::Done {
                     return Err(RequestError::failed("another coordinator advanced the migration"));
                 }
                 tracing::info!(slots = slots.len(), %from, %to, "slots migrated");
             }
-            sender.clear_source(&migration.slot_move).await?;
-            record(MapPhase::End(row.last_migration)).await?;
+            sender.clear_source(totals).await?;
+            record(MapPhase::End(number)).await?;
         }
         None => {
             let slot_map = row.slots()?;
             let Some(next) = slot_map.next_move(row.shards) else { return Ok(false) };
             let slots: SlotSet = next.slots.iter().take(SLOTS_PER_MIGRATION).collect();
-            let slot_move = SlotMove { slots, ..next };
-            // Check first that the target shard accepts writes. Once the source shard releases the
-            // slots, they are unavailable until the target acquires them.
-            sender(row.last_migration + 1).send(slot_move.to, MigrationPhase::Probe).await?;
-            if record(MapPhase::Begin(slot_move)).await? != Reply::Done {
+            slot_move = SlotMove { slots, ..next };
+            // The source logs its changes from the start, so wait until the target accepts writes.
+            let sender = sender(row.last_migration + 1, &slot_move);
+            sender.send(slot_move.to, MigrationPhase::Probe).await?;
+            if record(MapPhase::Begin(slot_move.clone())).await? != Reply::Done {
                 return Err(RequestError::failed("a slot migration is already in progress"));
             }
         }

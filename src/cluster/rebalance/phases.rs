@@ -1,12 +1,23 @@
 //! The sequence of phases in one slot migration. See `shard::slots`. Every phase is idempotent.
 
-use boomerang_core::{GroupId, Policy, ShardId, SlotMove, SlotSet};
+use std::time::Duration;
 
-use boomerang_shard::{Migration, MigrationPhase, MigrationWatermarks};
+use boomerang_core::{GroupId, Policy, ShardId, SlotMove, SlotSet};
+use boomerang_schema::rows::migration::{CopyPosition, ImportTotals};
+use boomerang_shard::{CopySource, Import, Migration, MigrationPhase, PhaseOutcome};
 use bytes::Bytes;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, try_join};
+use serde::{Deserialize, Serialize};
+use tokio::time::{Instant, sleep};
 
 use crate::error::RequestError;
+
+/// The most rows in a page, which becomes one Raft log entry.
+pub const PAGE_ROWS_MAX: usize = 4_096;
+/// How often to look for changes while the source waits for its attempts before the release.
+const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// How often to check that the copy gains on the writes.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Sends migration requests to shard leaders. After an error, the request's outcome is unknown.
 pub trait Migrator: Send + Sync {
@@ -16,33 +27,43 @@ pub trait Migrator: Send + Sync {
         phase: Migration,
     ) -> BoxFuture<'_, Result<PhaseOutcome, RequestError>>;
 
-    /// Reads one page of the rows in `slots`, which `group` has released. Rows are in key order and
-    /// start after `after`.
     fn rows(
         &self,
         group: GroupId,
-        slots: SlotSet,
-        after: Bytes,
-        keys_only: bool,
+        request: PageRequest,
     ) -> BoxFuture<'_, Result<RowPage, RequestError>>;
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum PhaseOutcome {
-    Done,
-    /// The source shard has released the slots. The target needs these values to acquire them.
-    Released(MigrationWatermarks),
-    /// The shard has already finished this migration.
-    AlreadyFinished,
+/// Asks a shard for the next rows in `slots`.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct PageRequest {
+    pub slots: SlotSet,
+    pub from: CopyPosition,
+    pub rows_max: usize,
+    /// Lists the rows of slots that the shard does not own, without values or changes.
+    pub keys_only: bool,
 }
 
 /// A page of rows, plus the policies of the tasks among them. Keys have no group prefix.
-#[derive(Debug, Clone, Default, PartialEq)]
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct RowPage {
-    pub rows: Vec<(Bytes, Bytes)>,
+    /// See [`Import::rows`].
+    pub rows: Vec<(Bytes, Option<Bytes>)>,
     pub policies: Vec<Policy>,
-    /// The key after which the next page starts. Empty on the last page.
-    pub resume_after: Bytes,
+    pub next: CopyPosition,
+    /// How many logged changes follow `next`.
+    pub changes_left: u64,
+    /// Whether the shard had released the slots, so that no more changes are logged.
+    pub is_released: bool,
+}
+
+/// Which shard owns the slots after a migration.
+#[derive(Debug)]
+pub enum Transfer {
+    /// The target does. Holds what the source must deduct.
+    Acquired(Option<ImportTotals>),
+    /// The source still does, and the target has no copy.
+    Abandoned,
 }
 
 /// Sends the phases of one migration.
@@ -51,6 +72,12 @@ pub struct PhaseSender<'a> {
     /// The migration's number.
     pub number: u64,
     pub initial_shards: u16,
+    pub slot_move: &'a SlotMove,
+    pub page_rows_max: usize,
+}
+
+fn unexpected(outcome: &PhaseOutcome) -> RequestError {
+    RequestError::Failed(format!("another coordinator advanced the migration: {outcome:?}"))
 }
 
 impl PhaseSender<'_> {
@@ -64,51 +91,189 @@ impl PhaseSender<'_> {
         self.migrator.apply_phase(GroupId::of_shard(shard), migration).await
     }
 
-    /// Releases the slots on the source shard and copies their rows. Returns once the target shard
-    /// owns the slots.
-    pub async fn transfer_slots(&self, slot_move: &SlotMove) -> Result<(), RequestError> {
-        let SlotMove { ref slots, from, to } = *slot_move;
-        let source = GroupId::of_shard(from);
-        // `term: 0` is a placeholder. The source shard's leader fills in its own term.
-        let release = MigrationPhase::Release { slots: slots.clone(), term: 0 };
-        let PhaseOutcome::Released(watermarks) = self.send(from, release).await? else {
-            let reason = format!("shard {source} did not return its migration watermarks");
-            return Err(RequestError::Failed(reason));
+    fn slots(&self) -> SlotSet {
+        self.slot_move.slots.clone()
+    }
+
+    async fn read(
+        &self,
+        shard: ShardId,
+        from: CopyPosition,
+        keys_only: bool,
+    ) -> Result<RowPage, RequestError> {
+        let request =
+            PageRequest { slots: self.slots(), from, rows_max: self.page_rows_max, keys_only };
+        self.migrator.rows(GroupId::of_shard(shard), request).await
+    }
+
+    /// Copies the rows and gives the slots to the target. Continues where an earlier call stopped.
+    pub async fn transfer_slots(&self) -> Result<Transfer, RequestError> {
+        let SlotMove { from, to, .. } = *self.slot_move;
+        let source = match self.send(from, MigrationPhase::Track { slots: self.slots() }).await? {
+            PhaseOutcome::Tracking(source) => source,
+            PhaseOutcome::Abandoned => return self.discard_copy().await,
+            other => return Err(unexpected(&other)),
         };
-        let mut after = Bytes::new();
-        loop {
-            let RowPage { rows, policies, resume_after } =
-                self.migrator.rows(source, slots.clone(), after, false).await?;
-            if !rows.is_empty()
-                && self.send(to, MigrationPhase::Import { policies, rows }).await?
-                    == PhaseOutcome::AlreadyFinished
-            {
-                return Ok(());
-            }
-            if resume_after.is_empty() {
-                break;
-            }
-            after = resume_after;
+        let prepare = MigrationPhase::Prepare { slots: self.slots(), source };
+        let position = match self.send(to, prepare).await? {
+            PhaseOutcome::Importing(position) => Some(position),
+            PhaseOutcome::Acquired(totals) => return Ok(Transfer::Acquired(totals)),
+            PhaseOutcome::Abandoned => None,
+            other => return Err(unexpected(&other)),
+        };
+        if !self.may_continue(source, position.as_ref()).await?
+            && self.send(from, MigrationPhase::Abandon { slots: self.slots() }).await?
+                == PhaseOutcome::Abandoned
+        {
+            return self.discard_copy().await;
         }
-        self.send(to, MigrationPhase::Acquire { slots: slots.clone(), watermarks }).await?;
-        Ok(())
+        let position = position.ok_or_else(|| unexpected(&PhaseOutcome::Abandoned))?;
+        self.copy_and_switch(position).await
+    }
+
+    /// False if a restore or a recovery has rolled back the source or the target, so that the target
+    /// has rows which the copy would never correct.
+    async fn may_continue(
+        &self,
+        source: CopySource,
+        position: Option<&CopyPosition>,
+    ) -> Result<bool, RequestError> {
+        let Some(position) = position.filter(|position| position.copy_id == source.copy_id) else {
+            return Ok(false);
+        };
+        let mut from = position.clone();
+        if from == CopyPosition::start(source.copy_id) {
+            while from.scan_from.is_some() {
+                let page = self.read(self.slot_move.to, from, true).await?;
+                if !page.rows.is_empty() {
+                    return Ok(false);
+                }
+                from = page.next;
+            }
+        }
+        Ok(true)
+    }
+
+    async fn copy_and_switch(&self, position: CopyPosition) -> Result<Transfer, RequestError> {
+        let SlotMove { from, to, .. } = *self.slot_move;
+        let copy_id = Some(position.copy_id);
+        let mut copy = Copy { sender: self, imported: position.clone(), next: position };
+        copy.until(|page| page.changes_left <= self.page_rows_max as u64 / 4).await?;
+        // The source first waits for its attempts in flight, and the copy keeps up meanwhile. The
+        // source's leader fills in its term.
+        let release = async {
+            let phase = MigrationPhase::Release { slots: self.slots(), term: 0, copy_id };
+            match self.send(from, phase).await? {
+                PhaseOutcome::Released(watermarks) => Ok(watermarks),
+                other => Err(unexpected(&other)),
+            }
+        };
+        let last_changes = copy.until(|page| page.is_released && page.changes_left == 0);
+        let (watermarks, ()) = try_join(release, last_changes).await?;
+        match self.send(to, MigrationPhase::Acquire { slots: self.slots(), watermarks }).await? {
+            PhaseOutcome::Acquired(totals) => Ok(Transfer::Acquired(totals)),
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    async fn discard_copy(&self) -> Result<Transfer, RequestError> {
+        let target = self.slot_move.to;
+        self.send(target, MigrationPhase::Abandon { slots: self.slots() }).await?;
+        self.clear(target).await.map(|()| Transfer::Abandoned)
     }
 
     /// Deletes the migrated rows from the source shard.
-    pub async fn clear_source(&self, slot_move: &SlotMove) -> Result<(), RequestError> {
-        let source = GroupId::of_shard(slot_move.from);
-        let mut after = Bytes::new();
+    pub async fn clear_source(&self, totals: Option<ImportTotals>) -> Result<(), RequestError> {
+        self.send(self.slot_move.from, MigrationPhase::Deduct(totals)).await?;
+        self.clear(self.slot_move.from).await
+    }
+
+    async fn clear(&self, shard: ShardId) -> Result<(), RequestError> {
+        let mut page = self.read(shard, CopyPosition::start(0), true).await?;
         loop {
-            let RowPage { rows, resume_after, .. } =
-                self.migrator.rows(source, slot_move.slots.clone(), after, true).await?;
-            if !rows.is_empty() {
-                let keys = rows.into_iter().map(|(key, _)| key).collect();
-                self.send(slot_move.from, MigrationPhase::Clear { keys }).await?;
+            let keys: Vec<Bytes> = page.rows.into_iter().map(|(key, _)| key).collect();
+            let delete = async {
+                if keys.is_empty() {
+                    return Ok(());
+                }
+                match self.send(shard, MigrationPhase::Clear { keys }).await? {
+                    PhaseOutcome::Done => Ok(()),
+                    other => Err(unexpected(&other)),
+                }
+            };
+            if page.next.scan_from.is_none() {
+                return delete.await;
             }
-            if resume_after.is_empty() {
-                return Ok(());
-            }
-            after = resume_after;
+            ((), page) = try_join(delete, self.read(shard, page.next, true)).await?;
         }
+    }
+}
+
+/// A copy in progress.
+struct Copy<'a> {
+    sender: &'a PhaseSender<'a>,
+    /// The position that the target has stored. Empty pages do not advance it.
+    imported: CopyPosition,
+    /// Where the next page starts.
+    next: CopyPosition,
+}
+
+impl Copy<'_> {
+    /// Imports pages until the scan is complete and one satisfies `is_last`. Reads each page while
+    /// the one before it is imported.
+    async fn until(&mut self, is_last: impl Fn(&RowPage) -> bool) -> Result<(), RequestError> {
+        let sender = self.sender;
+        let read = |from| sender.read(sender.slot_move.from, from, false);
+        let mut page = read(self.next.clone()).await?;
+        let mut backlog = Backlog { changes: u64::MAX, checked_at: Instant::now() };
+        loop {
+            if page.next.scan_from.is_none() {
+                if is_last(&page) {
+                    return self.import(page).await;
+                }
+                backlog.warn_if_growing(page.changes_left);
+                if page.next == self.next {
+                    sleep(IDLE_POLL_INTERVAL).await;
+                }
+            }
+            let next_page = read(page.next.clone());
+            ((), page) = try_join(self.import(page), next_page).await?;
+        }
+    }
+
+    async fn import(&mut self, page: RowPage) -> Result<(), RequestError> {
+        let RowPage { rows, policies, next, .. } = page;
+        let is_end_of_scan = self.imported.scan_from.is_some() && next.scan_from.is_none();
+        self.next = next.clone();
+        if rows.is_empty() && !is_end_of_scan {
+            return Ok(());
+        }
+        let from = std::mem::replace(&mut self.imported, next.clone());
+        let import = MigrationPhase::Import(Import { from, to: next, policies, rows });
+        match self.sender.send(self.sender.slot_move.to, import).await? {
+            PhaseOutcome::Done => Ok(()),
+            other => Err(unexpected(&other)),
+        }
+    }
+}
+
+/// The changes that were left to copy at the last check.
+struct Backlog {
+    changes: u64,
+    checked_at: Instant,
+}
+
+impl Backlog {
+    fn warn_if_growing(&mut self, changes: u64) {
+        if self.checked_at.elapsed() < PROGRESS_INTERVAL {
+            return;
+        }
+        if changes > self.changes {
+            tracing::warn!(
+                changes,
+                "writes outrun the slot migration, which ends once they slow down"
+            );
+        }
+        *self = Self { changes, checked_at: Instant::now() };
     }
 }

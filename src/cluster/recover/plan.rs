@@ -163,7 +163,10 @@ impl SlotRepair {
         if !release.is_empty() {
             // A shard applies only one phase per migration number.
             let number = number.saturating_sub(u64::from(!acquire.is_empty()));
-            requests.push(request(number, MigrationPhase::Release { slots: release, term: 0 }));
+            requests.push(request(
+                number,
+                MigrationPhase::Release { slots: release, term: 0, copy_id: None },
+            ));
         }
         if !acquire.is_empty() {
             let watermarks = MigrationWatermarks::default();
@@ -381,35 +384,35 @@ fn candidates(replicas: &Replicas<'_>, after_rollback: bool) -> Vec<Candidate> {
 }
 
 /// Returns the slots that `shard` should own, and the highest migration number that its repair may
-/// use. `slots` is the assignment in `map`, which a pending migration has not changed yet. Fails
-/// with the source shard if that migration cannot resume.
+/// use. `slots` is the assignment in `map`, which a pending migration has not changed yet.
 fn repair_target(
     shard: ShardId,
     slots: &Slots,
     map: &SlotsRow,
     owned: &BTreeMap<GroupId, OwnedRow>,
-) -> Result<(SlotSet, u64), GroupId> {
+) -> (SlotSet, u64) {
     let latest = map.last_migration;
     let mut expected = slots.owned_by(shard);
     let Some(pending) = map.migration.as_ref().filter(|row| !row.transferred) else {
-        return Ok((expected, latest));
+        return (expected, latest);
     };
     let SlotMove { slots: moving, from, to } = &pending.slot_move;
-    // The source has finished once it has released the slots, the target once it has acquired them.
-    let has_finished = |shard: ShardId| owned[&GroupId::of_shard(shard)].last_migration == latest;
-    let has_imported = |shard: ShardId| owned[&GroupId::of_shard(shard)].last_import == latest;
-    if shard == *from && (has_finished(*from) || has_finished(*to)) {
+    let has_ended_with = |shard: ShardId, owns_slots: bool| {
+        let row = &owned[&GroupId::of_shard(shard)];
+        row.last_migration == latest
+            && moving.iter().all(|slot| row.slots.contains(slot) == owns_slots)
+    };
+    let is_released = has_ended_with(*from, false);
+    let is_acquired = has_ended_with(*to, true);
+    if shard == *from && (is_released || is_acquired) {
         expected.remove(moving);
-        Ok((expected, latest))
-    } else if shard == *to && has_finished(*to) {
+        (expected, latest)
+    } else if shard == *to && is_acquired {
         expected.add(moving);
-        Ok((expected, latest))
-    } else if shard == *to && has_imported(*to) && !has_finished(*from) {
-        // The rows imported so far are newer than the source's, and would be mixed with them.
-        Err(GroupId::of_shard(*from))
+        (expected, latest)
     } else {
-        // Leave the latest number to the pending migration, which may still need it.
-        Ok((expected, latest.saturating_sub(1)))
+        // Leave the latest number to the pending migration, which resumes or is abandoned.
+        (expected, latest.saturating_sub(1))
     }
 }
 
@@ -526,7 +529,7 @@ impl Plan {
         }
         for (&group, row) in owned {
             let Some(shard) = group.shard() else { continue };
-            let (expected, number) = repair_target(shard, &slots, map, owned)?;
+            let (expected, number) = repair_target(shard, &slots, map, owned);
             let repair = SlotRepair::new(&row.slots, expected, number);
             if repair.phases() == 0 {
                 continue;
@@ -865,7 +868,7 @@ mod tests {
 
     /// A sole survivor whose groups have applied the given number of their phases of migration 1.
     /// The system shard has Begin, Commit and End, the source has Release, and the target has
-    /// Import and Acquire.
+    /// Prepare and Acquire.
     fn migrating(system: u8, source: u8, target: u8) -> Survey {
         let from = ShardId(0);
         let to = ShardId(1);
@@ -914,7 +917,7 @@ mod tests {
             ((2, 0, 0), Ok((8, 8))),
             ((0, 1, 0), Err(SYSTEM)),
             ((0, 0, 1), Err(SYSTEM)),
-            ((1, 0, 1), Err(FIRST)),
+            ((1, 0, 1), Ok((0, 0))),
             ((2, 1, 1), Err(SECOND)),
         ] {
             let found = make_plan(&migrating(phases.0, phases.1, phases.2)).map(|plan| {

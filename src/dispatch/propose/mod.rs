@@ -316,11 +316,13 @@ impl Proposal {
                 Request::Administer(change) => {
                     is_full || !matches!(change.action, AdminAction::Suspend(..))
                 }
-                // A low disk lets no migration begin, but one that stopped halfway would leave its
-                // slots without an owner.
-                Request::Migration(migration) => {
-                    is_full || migration.phase == MigrationPhase::Probe
-                }
+                // A low disk lets no copy begin or scan. The slots may have no owner until the
+                // later phases are done.
+                Request::Migration(migration) => match &migration.phase {
+                    MigrationPhase::Probe => true,
+                    MigrationPhase::Import(import) => is_full || import.from.scan_from.is_some(),
+                    _ => is_full,
+                },
                 Request::SlotMapUpdate(update) => {
                     is_full || matches!(update.phase, MapPhase::Begin(_))
                 }

@@ -15,7 +15,7 @@ use boomerang_raft::test_util::{GROUP, SingleReplica};
 use boomerang_raft::{Groups, Observer, PeerNetwork};
 use boomerang_schema::keys::Key;
 use boomerang_shard::{
-    DispatchStatus, Migration, MigrationPhase, MigrationWatermarks, Reply, Request,
+    DispatchStatus, Migration, MigrationPhase, MigrationWatermarks, PhaseOutcome, Reply, Request,
 };
 use boomerang_store::Store;
 use boomerang_store::memory::{Crash, MemoryDisk};
@@ -465,7 +465,7 @@ async fn leader_continues_from_time_of_migrated_slots() {
         node.proposer
             .submit_and_wait(GROUP, Proposal::Plain(Request::Migration(Box::new(acquire))))
             .await,
-        Ok(Reply::Done)
+        Ok(Reply::Migration(Box::new(PhaseOutcome::Acquired(None))))
     );
     assert_eq!(node.create("key").await, (10 * DAY_MS + 1_000, false));
     assert_eq!(node.create("key").await, (10 * DAY_MS + 1_000, true));

@@ -640,7 +640,8 @@ async fn revived_replica_applies_its_whole_log_and_survives_restart() {
 
     // An entry that the replica has stored, but never saw committed. It leaves the shard with 4,000
     // of its 4,096 slots.
-    let phase = MigrationPhase::Release { slots: (0..96).map(Slot).collect(), term: 0 };
+    let phase =
+        MigrationPhase::Release { slots: (0..96).map(Slot).collect(), term: 0, copy_id: None };
     let release = Request::Migration(Box::new(Migration { number: 1, initial_shards: 1, phase }));
     let batch = Batch { now_ms: 1_000, requests: vec![release], ..Batch::default() };
     let (term, index) = last_log.unwrap();

@@ -20,6 +20,9 @@ pub trait Field {
     type Arg<'a>: Copy;
     /// What a key is parsed into.
     type Value;
+    /// How many leading bytes determine the slot of every row with this field. `None` if the slot
+    /// is absent or follows a time, so that few keys share those bytes.
+    const SLOT_END: Option<usize> = None;
 
     /// An upper bound on the encoded size, so that a key takes one allocation.
     fn size(_: Self::Arg<'_>) -> usize {
@@ -36,6 +39,8 @@ pub type Arg<'a, F> = <F as Field>::Arg<'a>;
 
 /// A time, rounded down to the start of its hour.
 pub struct Hour;
+/// An ID after its slot, so that a slot's rows are adjacent.
+pub struct BySlot;
 /// An ID with its bits inverted, so that the newest sorts first.
 pub struct Inverted;
 /// An ID after its inverted creation time, so that the newest sorts first.
@@ -63,6 +68,10 @@ impl<const N: usize> Field for [u8; N] {
 impl<A: Field, B: Field> Field for (A, B) {
     type Arg<'a> = (A::Arg<'a>, B::Arg<'a>);
     type Value = (A::Value, B::Value);
+    const SLOT_END: Option<usize> = match (A::SLOT_END, B::SLOT_END) {
+        (None, Some(end)) => Some(size_of::<A::Value>() + end),
+        (end, _) => end,
+    };
 
     fn write((first, second): Self::Arg<'_>, key: &mut Vec<u8>) {
         A::write(first, key);
@@ -74,6 +83,20 @@ impl<A: Field, B: Field> Field for (A, B) {
     }
 }
 
+impl Field for Slot {
+    type Arg<'a> = Self;
+    type Value = Self;
+    const SLOT_END: Option<usize> = Some(size_of::<Self>());
+
+    fn write(slot: Self, key: &mut Vec<u8>) {
+        key.extend_from_slice(&slot.0.to_be_bytes());
+    }
+
+    fn read(rest: &mut &[u8]) -> Option<Self> {
+        Some(Self(u16::from_be_bytes(<[u8; 2]>::read(rest)?))).filter(|slot| slot.0 < SLOTS)
+    }
+}
+
 /// Implements fields that encode a value as another field, given the conversions in each direction.
 /// Each entry has the form `Field: Value as StoredField, encode, decode;`.
 macro_rules! converted {
@@ -81,6 +104,7 @@ macro_rules! converted {
         impl Field for $field {
             type Arg<'a> = $value;
             type Value = $value;
+            const SLOT_END: Option<usize> = <$stored>::SLOT_END;
 
             fn size(_: $value) -> usize {
                 size_of::<$stored>()
@@ -103,10 +127,11 @@ converted! {
     u32: u32 as [u8; 4], u32::to_be_bytes, |bytes| Some(u32::from_be_bytes(bytes));
     u64: u64 as [u8; 8], u64::to_be_bytes, |bytes| Some(u64::from_be_bytes(bytes));
     Hour: InstantMs as u64, history_hour, Some;
-    Slot: Slot as [u8; 2],
-        |slot| slot.0.to_be_bytes(),
-        |bytes| Some(Slot(u16::from_be_bytes(bytes))).filter(|slot| slot.0 < SLOTS);
     ItemId: ItemId as [u8; 16], |id| *id.as_bytes(), |bytes| Some(ItemId::from_stored(bytes));
+    BySlot: ItemId as (Slot, ItemId), |id| (id.slot(), id), |(_, id)| Some(id);
+    Partition: Partition as (NamespaceId, ([u8; 12], Slot)),
+        |Partition { namespace, queue, slot }| (namespace, (queue, slot)),
+        |(namespace, (queue, slot))| Some(Partition { namespace, queue, slot });
     Inverted: ItemId as [u8; 16],
         |id| inverted(id.as_bytes()),
         |bytes| Some(ItemId::from_stored(inverted(&bytes)));
@@ -153,7 +178,6 @@ structs! {
     IdempotencyHash { 0: [u8; 16] }
     PolicyId { 0: [u8; 16] }
     Owner { client: ClientNumber, namespace: NamespaceId }
-    Partition { namespace: NamespaceId, queue: [u8; 12], slot: Slot }
     // A scan finds the slot of an index row in the task ID at its end.
     DeadLetterId { died_ms: u64, number: u32, task: ItemId }
     HistoryId { task: ItemId, occurrence: u64, ended_ms: u64 }

@@ -8,6 +8,7 @@ pub mod job_steps;
 pub mod jobs;
 pub mod lineage;
 pub mod logouts;
+pub mod migration;
 pub mod queue_history;
 pub mod raft;
 pub mod requests;
@@ -938,14 +939,18 @@ impl DueIndexStart {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OwnedRow {
     pub slots: SlotSet,
-    /// Number of the last migration into or out of this shard.
+    /// Number of the last migration into or out of this shard that has moved its slots or was
+    /// abandoned.
     pub last_migration: u64,
-    /// Number of the last migration for which rows were imported.
+    /// Number of the last migration that this shard has prepared to import.
     pub last_import: u64,
     /// An offset that is added to the Raft term in every fencing token. The previous shard of a
     /// migrated task may have had a higher term than this shard, and the offset keeps that task's
     /// tokens increasing. A restore raises the offset to the current time in milliseconds.
     pub fence_base: u64,
+    pub outgoing: Option<migration::Outgoing>,
+    /// Number of a migration whose leftover rows are in none of the shard's counters; 0 if none.
+    pub uncounted_migration: u64,
 }
 
 /// The cluster's slot map. Not stored until it differs from the initial map.

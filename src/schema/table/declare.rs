@@ -172,6 +172,17 @@ macro_rules! rows {
                 }
             }
 
+            /// The length of a key prefix whose rows all have this row's [slot](Self::slot), or all
+            /// have none. A scan for other slots can skip that prefix.
+            pub fn same_slot_prefix_len(&self) -> Option<usize> {
+                const GROUP_AND_TAG_BYTES: usize = 3;
+                let ends: &[Option<usize>] = match self {
+                    $(Self::$kind(_) => &[$(<$type as Field>::SLOT_END),*]),+
+                };
+                let field_bytes = if self.slot().is_none() { 0 } else { (*ends.first()?)? };
+                Some(GROUP_AND_TAG_BYTES + field_bytes)
+            }
+
             /// Checks that `value` is a value of this kind. Returns it unless it must not be
             /// printed, or has no content.
             pub fn decode(&self, value: &[u8]) -> Result<Option<Box<dyn Debug>>, StoreError> {

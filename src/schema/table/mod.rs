@@ -5,7 +5,8 @@
 //!
 //! - Keys in per-client indexes start with the owner (client number and namespace number), so the
 //!   cost of listing one client's tasks does not depend on the other clients' tasks.
-//! - Payloads are sorted by slot, so a slot migration finds its payloads without scanning the rest.
+//! - Payloads and jobs are sorted by slot, so a slot migration skips those of other slots. A whole
+//!   queue can be in one slot, whereas tasks and runs are spread over all.
 //! - History is bucketed by hour, so expiring an hour takes one range deletion.
 //!
 //! Every row that a tenant can create needs a bound per namespace:
@@ -32,12 +33,13 @@ use boomerang_core::{
     JobState, NamespaceId, NamespaceName, Owner, Partition, PolicyId, QueueName, Slot, WorkerId,
     WorkflowName,
 };
+use bytes::Bytes;
 use declare::{CACHED, EMPTY, OPAQUE, POINT, SCAN, WRITE_ONCE, rows};
 pub use declare::{Flags, LogRow, RowKind, StateRow};
 
 use crate::error::StoreError;
 use crate::keys::fields::{
-    Arg, Field, Finished, Hour, Inverted, NewestFirst, Terminated, WholeRun,
+    Arg, BySlot, Field, Finished, Hour, Inverted, NewestFirst, Terminated, WholeRun,
 };
 use crate::keys::jobs::{DeadlineKind, Hash, LanePosition};
 use crate::keys::parking::DestinationId;
@@ -49,6 +51,7 @@ use crate::rows::job_steps::{JobStepRow, RemovedStepsRow};
 use crate::rows::jobs::*;
 use crate::rows::lineage::*;
 use crate::rows::logouts::*;
+use crate::rows::migration::ImportRow;
 use crate::rows::queue_history::QueueHistoryRow;
 use crate::rows::raft::*;
 use crate::rows::requests::RequestRow;
@@ -83,6 +86,11 @@ rows! {
     Slots [8, 6] in SYSTEM: slots() -> SlotsRow, POINT;
     /// Tells whether an entry that is no longer in the log is part of this replica's history.
     TermStarts [8, 7]: term_starts() -> TermStartsRow, POINT;
+    /// The progress of the last migration into this shard.
+    Import [8, 8]: import() -> ImportRow, POINT;
+    /// Keys that have changed in the slots that are migrating away, without their group. `end`
+    /// counts the changes up to the last of these.
+    Changes [122]: changes(end: u64) -> Vec<Bytes>, SCAN;
     /// An operator had every replica skip the log entry with this index.
     SkippedEntry [120]: skipped_entry(index: u64) -> (), POINT;
     /// Written at every startup, because RocksDB must have seen a state write before it can read
@@ -222,18 +230,18 @@ rows! {
     /// rejects the request unless that version is greater than the one in this row.
     ClosedVersion [73]: closed_version(namespace: NamespaceId, slot: Slot) -> u64,
         POINT | CACHED, slot = *slot;
-    Job [28]: job(id: ItemId) -> JobRow, POINT, slot = id.slot();
+    Job [28]: job(id: BySlot) -> JobRow, POINT, slot = id.slot();
     /// What the job's worker must do: the command, container or handler, and the payload.
-    JobInput [29]: job_input(id: ItemId) -> JobInputRow,
+    JobInput [29]: job_input(id: BySlot) -> JobInputRow,
         POINT | WRITE_ONCE | OPAQUE, slot = id.slot();
     /// An earlier attempt. The latest attempt is stored in the job row instead.
-    JobAttempt [30]: job_attempt(id: ItemId, claim: u32) -> JobAttemptRow, POINT, slot = id.slot();
+    JobAttempt [30]: job_attempt(id: BySlot, claim: u32) -> JobAttemptRow, POINT, slot = id.slot();
     /// An attempt's result and the end of its log.
-    JobOutput [31]: job_output(id: ItemId, claim: u32) -> OutputRow,
+    JobOutput [31]: job_output(id: BySlot, claim: u32) -> OutputRow,
         POINT | OPAQUE, slot = id.slot();
-    JobStep [113]: job_step(id: ItemId, number: u32) -> JobStepRow,
+    JobStep [113]: job_step(id: BySlot, number: u32) -> JobStepRow,
         POINT | OPAQUE, slot = id.slot();
-    RemovedSteps [114]: removed_steps(id: ItemId) -> RemovedStepsRow, POINT, slot = id.slot();
+    RemovedSteps [114]: removed_steps(id: BySlot) -> RemovedStepsRow, POINT, slot = id.slot();
     Lane [33]: lane(partition: Partition, lane: Hash) -> LaneRow,
         POINT | CACHED, slot = partition.slot;
     /// The state of a concurrency key that has unfinished jobs, overrides or a recent claim.

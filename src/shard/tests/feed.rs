@@ -251,13 +251,17 @@ impl Model {
             |phase| Request::Migration(Box::new(Migration { number, initial_shards: 1, phase }));
         let slots: SlotSet = (0..SLOTS).map(Slot).collect();
         self.submit(to, phase(MigrationPhase::ConfigureFeeds(self.cluster.settings.clone())));
-        let release = phase(MigrationPhase::Release { slots: slots.clone(), term: 1 });
-        let Reply::SlotsReleased(watermarks) = self.submit(from, release) else { panic!() };
+        let release =
+            phase(MigrationPhase::Release { slots: slots.clone(), term: 1, copy_id: None });
+        let Reply::Migration(outcome) = self.submit(from, release) else { panic!() };
+        let PhaseOutcome::Released(watermarks) = *outcome else { panic!() };
         let source = &self.cluster.leaders[from];
         let rows = source.slot_rows();
         let policies = source.policies();
         let keys = rows.iter().map(|(key, _)| key.clone()).collect();
-        self.submit(to, phase(MigrationPhase::Import { policies, rows }));
+        for import in Import::all(policies, rows) {
+            self.submit(to, phase(import));
+        }
         self.submit(to, phase(MigrationPhase::Acquire { slots, watermarks }));
         self.submit(from, phase(MigrationPhase::Clear { keys }));
         self.cluster.owner = to;

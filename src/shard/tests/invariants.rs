@@ -175,7 +175,10 @@ impl TestShard {
                     "numbers must be sorted and unacknowledged: {row:?}"
                 );
             }
-            StateKey::Owned(_) | StateKey::PayloadUses(_) => {}
+            StateKey::Owned(_)
+            | StateKey::Import(_)
+            | StateKey::Changes(_)
+            | StateKey::PayloadUses(_) => {}
             other => panic!("unexpected row in a shard: {other:?}"),
         }
     }

@@ -10,6 +10,7 @@ mod dead_letter_copies;
 pub(crate) mod feed;
 mod golden;
 mod invariants;
+mod migration;
 mod parking;
 mod payloads;
 pub(crate) mod pile_up;
@@ -522,16 +523,40 @@ fn empty_shards() -> [TestShard; 2] {
 
 impl TestShard {
     /// Applies one phase of the first migration in a cluster that was bootstrapped with one shard.
-    fn apply_phase(&mut self, phase: MigrationPhase) -> Reply {
+    fn apply_phase(&mut self, phase: MigrationPhase) -> PhaseOutcome {
         self.apply_phase_of(1, phase)
     }
 
-    fn apply_phase_of(&mut self, number: u64, phase: MigrationPhase) -> Reply {
+    fn apply_phase_of(&mut self, number: u64, phase: MigrationPhase) -> PhaseOutcome {
         let request = Request::Migration(Box::new(Migration { number, initial_shards: 1, phase }));
         // The format must be at least as new as that of the imported rows.
         let batch = Batch { format: Format::NEXT, requests: vec![request], ..Batch::default() };
         // The invariants do not hold in the middle of a migration.
+        match self.apply_unvalidated(vec![batch]).remove(0).replies.remove(0) {
+            Reply::Migration(outcome) => *outcome,
+            other => panic!("{other:?}"),
+        }
+    }
+
+    /// Releases the slots without a copy, as a recovery does.
+    fn release(&mut self, slots: &SlotSet) -> MigrationWatermarks {
+        let release = MigrationPhase::Release { slots: slots.clone(), term: 5, copy_id: None };
+        match self.apply_phase(release) {
+            PhaseOutcome::Released(watermarks) => watermarks,
+            other => panic!("the source should release the slots: {other:?}"),
+        }
+    }
+
+    /// Applies a request while the shard's counters exclude the rows that it is importing.
+    fn submit_during_migration(&mut self, now_ms: InstantMs, request: Request) -> Reply {
+        let batch = Batch { now_ms, requests: vec![request], ..Batch::default() };
         self.apply_unvalidated(vec![batch]).remove(0).replies.remove(0)
+    }
+
+    fn import_all(&mut self, source: &Self) {
+        for phase in Import::all(source.policies(), source.slot_rows()) {
+            self.apply_phase(phase);
+        }
     }
 
     /// All rows that belong to a slot, as they are imported: without the two bytes of the group ID.
@@ -549,109 +574,6 @@ impl TestShard {
             matches!(StateKey::parse(key.as_ref()), Some((_, StateKey::Policy(_))))
         });
         rows.map(|(_, value)| codec::decode::<PolicyRow>(value).unwrap().policy).collect()
-    }
-}
-
-/// Migrates all slots partway through a log, then applies the rest of the log to the target shard.
-#[test]
-#[ignore = "ci: slow"]
-fn migrated_slots_behave_like_unmigrated_ones() {
-    let all_slots: SlotSet = (0..SLOTS).map(Slot).collect();
-    for seed in seed::rounds(30) {
-        let mut rng = seed.rng();
-        let mut log = random_log(&mut rng);
-        let rest = log.split_off(rng.random_range(1..log.len()));
-        let [mut source, mut target] = empty_shards();
-        source.apply(log);
-        let mut unmigrated = source.clone();
-        let Reply::SlotsReleased(watermarks) =
-            source.apply_phase(MigrationPhase::Release { slots: all_slots.clone(), term: 5 })
-        else {
-            panic!("the source should release the slots")
-        };
-        assert_eq!(
-            watermarks,
-            MigrationWatermarks {
-                now_ms: source.meta.now_ms,
-                watermark_ms: source.meta.watermark_ms,
-                fence: 5,
-                restore: None,
-            }
-        );
-        let rows = source.slot_rows();
-        let policies = source.policies();
-        for rows in rows.chunks(rng.random_range(1..40)) {
-            // A phase is retried if its response is lost.
-            for _ in 0..rng.random_range(1..3) {
-                let import =
-                    MigrationPhase::Import { policies: policies.clone(), rows: rows.to_vec() };
-                assert_eq!(target.apply_phase(import), Reply::Done);
-            }
-        }
-        assert_eq!(
-            target.apply_phase(MigrationPhase::Acquire { slots: all_slots.clone(), watermarks }),
-            Reply::Done
-        );
-        target.validate();
-        let late_import = MigrationPhase::Import { policies, rows: rows.clone() };
-        assert_eq!(
-            target.apply_phase(late_import),
-            Reply::Exists,
-            "an import after Acquire should be ignored"
-        );
-        let keys: Vec<bytes::Bytes> = rows.into_iter().map(|(key, _)| key).collect();
-        for _ in 0..2 {
-            assert_eq!(
-                source.apply_phase(MigrationPhase::Clear { keys: keys.clone() }),
-                Reply::Done
-            );
-        }
-        source.validate();
-        assert_eq!(
-            (source.slot_rows().len(), source.policies().len()),
-            (0, 0),
-            "the source should be empty"
-        );
-        assert_eq!((source.meta.pending, source.meta.dead_letters), (0, 0));
-
-        for batch in rest {
-            let source_replies = source.apply(vec![batch.clone()]).remove(0).replies;
-            let is_rejected =
-                |reply: &Reply| matches!(reply, Reply::WrongShard | Reply::Stale | Reply::Done);
-            assert!(
-                source_replies.iter().all(is_rejected),
-                "the source must reject requests: {source_replies:?}"
-            );
-            let expected = unmigrated.apply(vec![batch.clone()]).remove(0).replies;
-            assert_eq!(
-                target.apply(vec![batch]).remove(0).replies,
-                expected,
-                "replies should match the unmigrated shard"
-            );
-        }
-        // Ignore expired idempotency keys. The target groups them into different expiry rows,
-        // which this log's prune requests do not name.
-        let live_rows = |shard: &TestShard| {
-            let mut rows = shard.slot_rows();
-            rows.retain(|(key, value)| {
-                let is_idempotency_key = matches!(
-                    StateKey::parse(&[&[0, 1], &key[..]].concat()),
-                    Some((_, StateKey::Idempotency(_)))
-                );
-                !is_idempotency_key
-                    || codec::decode::<IdempotencyRow>(value).unwrap().expires_ms
-                        > shard.meta.now_ms
-            });
-            rows
-        };
-        assert!(
-            live_rows(&target) == live_rows(&unmigrated),
-            "state should match the unmigrated shard"
-        );
-        assert_eq!(
-            (target.meta.pending, target.meta.dead_letters),
-            (unmigrated.meta.pending, unmigrated.meta.dead_letters)
-        );
     }
 }
 
@@ -689,30 +611,26 @@ fn stale_migration_phase_deletes_nothing() {
     let policies = shard.policies();
     let keys: Vec<bytes::Bytes> = rows.iter().map(|(key, _)| key.clone()).collect();
     let clear = || MigrationPhase::Clear { keys: keys.clone() };
-    let Reply::SlotsReleased(watermarks) =
-        shard.apply_phase(MigrationPhase::Release { slots: all_slots.clone(), term: 3 })
-    else {
-        panic!("the source should release the slots")
-    };
-    assert_eq!(shard.apply_phase(clear()), Reply::Done);
+    let watermarks = shard.release(&all_slots);
+    assert_eq!(shard.apply_phase(clear()), PhaseOutcome::Done);
     assert_eq!(shard.slot_rows(), []);
-    assert_eq!(
-        shard.apply_phase_of(2, MigrationPhase::Import { policies, rows: rows.clone() }),
-        Reply::Done
-    );
+    for phase in Import::all(policies, rows.clone()) {
+        shard.apply_phase_of(2, phase);
+    }
     assert_eq!(
         shard.apply_phase(clear()),
-        Reply::Exists,
+        PhaseOutcome::Ignored,
         "a stale Clear should be ignored while the same rows are imported again"
     );
     shard.apply_phase_of(2, MigrationPhase::Acquire { slots: all_slots.clone(), watermarks });
     shard.validate();
     for stale_phase in [
         clear(),
-        MigrationPhase::Release { slots: all_slots, term: 3 },
-        MigrationPhase::Import { policies: vec![], rows: vec![] },
+        MigrationPhase::Track { slots: all_slots.clone() },
+        MigrationPhase::Release { slots: all_slots, term: 3, copy_id: None },
+        MigrationPhase::Import(Import::default()),
     ] {
-        shard.apply_phase(stale_phase);
+        assert_eq!(shard.apply_phase(stale_phase), PhaseOutcome::Ignored);
     }
     assert!(shard.slot_rows() == rows, "all rows should be intact");
     let cancel = Request::Cancel(Cancel {
@@ -737,7 +655,7 @@ fn target_shard_adopts_source_watermarks() {
     let slots: SlotSet = [Slot(3)].into_iter().collect();
     target.apply_phase(MigrationPhase::Acquire { slots: slots.clone(), watermarks });
     let owned: OwnedRow = target.get(&Key::owned(GROUP)).unwrap();
-    assert_eq!(owned, OwnedRow { slots, last_migration: 1, last_import: 0, fence_base: 12 });
+    assert_eq!(owned, OwnedRow { slots, last_migration: 1, fence_base: 12, ..OwnedRow::default() });
     assert_eq!(
         (target.meta.now_ms, target.meta.watermark_ms),
         (900, 1_500),

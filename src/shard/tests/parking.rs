@@ -133,19 +133,12 @@ fn parked_task_and_its_follower_migrate() {
 
     let [_, mut target] = empty_shards();
     let slots: SlotSet = (0..SLOTS).map(Slot).collect();
-    let release = MigrationPhase::Release { slots: slots.clone(), term: 5 };
-    let Reply::SlotsReleased(watermarks) = source.apply_phase(release) else {
-        panic!("the source should release the slots")
-    };
+    let watermarks = source.release(&slots);
     let rows = source.slot_rows();
-    let policies = source.policies();
-    for _ in 0..2 {
-        target
-            .apply_phase(MigrationPhase::Import { policies: policies.clone(), rows: rows.clone() });
-    }
+    target.import_all(&source);
     for shard in [&mut source, &mut target] {
-        submit(shard, 4_000, unpark_request());
-        assert_eq!(shard.meta.parked, 2, "a shard should not unpark tasks of other slots");
+        shard.submit_during_migration(4_000, unpark_request());
+        assert!(shard.slot_rows() == rows, "a shard should not unpark tasks of other slots");
     }
     target.apply_phase(MigrationPhase::Acquire { slots, watermarks });
     source.apply_phase(MigrationPhase::Clear {

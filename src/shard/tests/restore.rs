@@ -258,10 +258,7 @@ fn migrated_slots_carry_the_restore_state() {
 
     let mut source = restored(&[]);
     let paused = source.meta.restore;
-    let release = MigrationPhase::Release { slots: SlotSet::default(), term: 5 };
-    let Reply::SlotsReleased(watermarks) = source.apply_phase(release) else {
-        panic!("not released")
-    };
+    let watermarks = source.release(&SlotSet::default());
     assert_eq!((watermarks.restore, watermarks.fence), (paused, RESTORED_MS + 5));
 
     let resumed = |at_ms, overdue| {

@@ -100,16 +100,10 @@ fn notification_follows_a_migrated_waiter() {
     run(&mut source, 1_000, "create a due=2000");
     submit(&mut source, 2_000, started());
     let slots: SlotSet = (0..SLOTS).map(Slot).collect();
-    let release = MigrationPhase::Release { slots: slots.clone(), term: 5 };
-    let Reply::SlotsReleased(watermarks) = source.apply_phase(release) else {
-        panic!("the source should release the slots")
-    };
-    target.apply_phase(MigrationPhase::Import {
-        policies: source.policies(),
-        rows: source.slot_rows(),
-    });
+    let watermarks = source.release(&slots);
+    target.import_all(&source);
     for shard in [&mut source, &mut target] {
-        assert_eq!(submit(shard, 3_000, notification()), Reply::WrongShard);
+        assert_eq!(shard.submit_during_migration(3_000, notification()), Reply::WrongShard);
     }
     target.apply_phase(MigrationPhase::Acquire { slots, watermarks });
     assert_eq!(cursor(&target).timer_ms(), NEVER);

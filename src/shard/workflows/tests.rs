@@ -990,10 +990,12 @@ fn run_usage_and_active_count_migrate_with_the_slot() {
         .filter(|(key, _)| matches!(StateKey::parse(key.as_ref()), Some((_, StateKey::Policy(_)))))
         .map(|(_, value)| codec::decode::<PolicyRow>(value).unwrap().policy)
         .collect();
-    target.apply(vec![phase(MigrationPhase::Import { policies, rows }); 2]);
+    target.apply(crate::Import::all(policies, rows).map(phase).into());
+    let watermarks = crate::MigrationWatermarks::default();
+    target.apply(vec![phase(MigrationPhase::Acquire { slots: Default::default(), watermarks })]);
     let slots = Slots::even(1).owned_by(ShardId(0));
     source.apply(vec![
-        phase(MigrationPhase::Release { slots, term: 1 }),
+        phase(MigrationPhase::Release { slots, term: 1, copy_id: None }),
         phase(MigrationPhase::Clear { keys }),
     ]);
     assert_eq!((source.usage(), target.usage()), (UsageRow::default(), usage));

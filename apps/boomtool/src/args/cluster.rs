@@ -147,9 +147,9 @@ Examples:
     #[command(
         long_about = "Increase the number of shards, and redistribute slots across them.\n\nEach \
                       shard is a Raft group with its own leader, so more shards let the cluster \
-                      use more CPUs and disks. Slots migrate to the new shards a few at a time \
-                      while the cluster keeps running. While a slot migrates, its requests and \
-                      due tasks are briefly delayed. Waits until slots are evenly distributed; \
+                      use more CPUs and disks. Slots are copied to the new shards while the \
+                      cluster keeps serving them. Their requests and due tasks wait only for the \
+                      switch at the end of each copy. Waits until slots are evenly distributed; \
                       Ctrl-C stops waiting, but the migration continues. The number of shards \
                       cannot be reduced.",
         after_help = "\

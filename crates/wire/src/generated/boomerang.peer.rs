@@ -1463,89 +1463,34 @@ pub struct ReportResponse {
     #[prost(bool, tag = "1")]
     pub stored: bool,
 }
-/// One step of a slot migration, sent to the leader of the source or target shard.
+/// A request of a slot migration, sent to the leader of the source or target shard.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct MigrationStepRequest {
+pub struct MigrationRequest {
     #[prost(uint32, tag = "2")]
     pub group: u32,
-    /// The encoded step, as defined in `shard::slots`.
+    /// Encoded like a stored value. The method determines its type.
     #[prost(bytes = "bytes", tag = "3")]
-    pub step: ::prost::bytes::Bytes,
+    pub body: ::prost::bytes::Bytes,
 }
-/// The result of a migration step.
+/// The result of a `MigrationRequest`.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct MigrationStepResponse {
-    #[prost(oneof = "migration_step_response::Result", tags = "1, 2, 3")]
-    pub result: ::core::option::Option<migration_step_response::Result>,
+pub struct MigrationResponse {
+    #[prost(oneof = "migration_response::Result", tags = "1, 3")]
+    pub result: ::core::option::Option<migration_response::Result>,
 }
-/// Nested message and enum types in `MigrationStepResponse`.
-pub mod migration_step_response {
+/// Nested message and enum types in `MigrationResponse`.
+pub mod migration_response {
     #[allow(clippy::all)]
     #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
     pub enum Result {
-        /// The step was applied. If it made the source shard give up the slots, this holds the encoded
-        /// `shard::slots::MigrationWatermarks`, which keep time and fencing tokens from moving backward
-        /// on the target shard. Otherwise it is empty.
+        /// Encoded like a stored value. The method determines its type.
         #[prost(bytes, tag = "1")]
-        Done(::prost::bytes::Bytes),
-        /// The migration has already finished on this shard.
-        #[prost(bool, tag = "2")]
-        AlreadyFinished(bool),
+        Body(::prost::bytes::Bytes),
         #[prost(message, tag = "3")]
         NotLeader(super::NotLeader),
     }
-}
-/// Requests a page of the source shard's rows in the migrating slots.
-#[allow(clippy::all)]
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct MigrationRowsRequest {
-    #[prost(uint32, tag = "2")]
-    pub group: u32,
-    /// An encoded `task::SlotSet`.
-    #[prost(bytes = "bytes", tag = "3")]
-    pub slots: ::prost::bytes::Bytes,
-    /// Returns rows after this key, given without its group prefix. Empty starts at the beginning.
-    #[prost(bytes = "bytes", tag = "4")]
-    pub after: ::prost::bytes::Bytes,
-    /// Omits the values.
-    #[prost(bool, tag = "5")]
-    pub keys_only: bool,
-}
-/// The result of a `MigrationRowsRequest`.
-#[allow(clippy::all)]
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct MigrationRowsResponse {
-    #[prost(oneof = "migration_rows_response::Result", tags = "1, 2")]
-    pub result: ::core::option::Option<migration_rows_response::Result>,
-}
-/// Nested message and enum types in `MigrationRowsResponse`.
-pub mod migration_rows_response {
-    #[allow(clippy::all)]
-    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
-    pub enum Result {
-        #[prost(message, tag = "1")]
-        Rows(super::RowPage),
-        #[prost(message, tag = "2")]
-        NotLeader(super::NotLeader),
-    }
-}
-/// A page of migrating rows, as parallel lists of keys and values.
-#[allow(clippy::all)]
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct RowPage {
-    #[prost(bytes = "bytes", repeated, tag = "1")]
-    pub keys: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
-    #[prost(bytes = "bytes", repeated, tag = "2")]
-    pub values: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
-    /// The encoded policies (callback, retry and dead-letter settings) that the tasks in this page
-    /// refer to.
-    #[prost(bytes = "bytes", repeated, tag = "3")]
-    pub policies: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
-    /// More rows may follow after this key. Empty on the last page.
-    #[prost(bytes = "bytes", tag = "4")]
-    pub resume_after: ::prost::bytes::Bytes,
 }
 /// The subject of a quota: one client in a namespace or, if `client` is unset, the whole namespace.
 #[allow(clippy::all)]
@@ -4166,12 +4111,12 @@ pub mod migrations_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
-        /// Applies one migration step to a shard.
-        pub async fn step(
+        /// Applies a `shard::Migration`, and returns a `shard::PhaseOutcome`.
+        pub async fn apply_phase(
             &mut self,
-            request: impl tonic::IntoRequest<super::MigrationStepRequest>,
+            request: impl tonic::IntoRequest<super::MigrationRequest>,
         ) -> std::result::Result<
-            tonic::Response<super::MigrationStepResponse>,
+            tonic::Response<super::MigrationResponse>,
             tonic::Status,
         > {
             self.inner
@@ -4184,19 +4129,19 @@ pub mod migrations_client {
                 })?;
             let codec = tonic_prost::ProstCodec::default();
             let path = http::uri::PathAndQuery::from_static(
-                "/boomerang.peer.Migrations/Step",
+                "/boomerang.peer.Migrations/ApplyPhase",
             );
             let mut req = request.into_request();
             req.extensions_mut()
-                .insert(GrpcMethod::new("boomerang.peer.Migrations", "Step"));
+                .insert(GrpcMethod::new("boomerang.peer.Migrations", "ApplyPhase"));
             self.inner.unary(req, path, codec).await
         }
-        /// Reads a page of rows from the source shard.
-        pub async fn rows(
+        /// Takes a `rebalance::phases::PageRequest`, and returns a `RowPage` of the same module.
+        pub async fn read_rows(
             &mut self,
-            request: impl tonic::IntoRequest<super::MigrationRowsRequest>,
+            request: impl tonic::IntoRequest<super::MigrationRequest>,
         ) -> std::result::Result<
-            tonic::Response<super::MigrationRowsResponse>,
+            tonic::Response<super::MigrationResponse>,
             tonic::Status,
         > {
             self.inner
@@ -4209,11 +4154,11 @@ pub mod migrations_client {
                 })?;
             let codec = tonic_prost::ProstCodec::default();
             let path = http::uri::PathAndQuery::from_static(
-                "/boomerang.peer.Migrations/Rows",
+                "/boomerang.peer.Migrations/ReadRows",
             );
             let mut req = request.into_request();
             req.extensions_mut()
-                .insert(GrpcMethod::new("boomerang.peer.Migrations", "Rows"));
+                .insert(GrpcMethod::new("boomerang.peer.Migrations", "ReadRows"));
             self.inner.unary(req, path, codec).await
         }
     }
@@ -4232,20 +4177,20 @@ pub mod migrations_server {
     /// Generated trait containing gRPC methods that should be implemented for use with MigrationsServer.
     #[async_trait]
     pub trait Migrations: std::marker::Send + std::marker::Sync + 'static {
-        /// Applies one migration step to a shard.
-        async fn step(
+        /// Applies a `shard::Migration`, and returns a `shard::PhaseOutcome`.
+        async fn apply_phase(
             &self,
-            request: tonic::Request<super::MigrationStepRequest>,
+            request: tonic::Request<super::MigrationRequest>,
         ) -> std::result::Result<
-            tonic::Response<super::MigrationStepResponse>,
+            tonic::Response<super::MigrationResponse>,
             tonic::Status,
         >;
-        /// Reads a page of rows from the source shard.
-        async fn rows(
+        /// Takes a `rebalance::phases::PageRequest`, and returns a `RowPage` of the same module.
+        async fn read_rows(
             &self,
-            request: tonic::Request<super::MigrationRowsRequest>,
+            request: tonic::Request<super::MigrationRequest>,
         ) -> std::result::Result<
-            tonic::Response<super::MigrationRowsResponse>,
+            tonic::Response<super::MigrationResponse>,
             tonic::Status,
         >;
     }
@@ -4326,25 +4271,25 @@ pub mod migrations_server {
         }
         fn call(&mut self, req: http::Request<B>) -> Self::Future {
             match req.uri().path() {
-                "/boomerang.peer.Migrations/Step" => {
+                "/boomerang.peer.Migrations/ApplyPhase" => {
                     #[allow(non_camel_case_types)]
-                    struct StepSvc<T: Migrations>(pub Arc<T>);
+                    struct ApplyPhaseSvc<T: Migrations>(pub Arc<T>);
                     impl<
                         T: Migrations,
-                    > tonic::server::UnaryService<super::MigrationStepRequest>
-                    for StepSvc<T> {
-                        type Response = super::MigrationStepResponse;
+                    > tonic::server::UnaryService<super::MigrationRequest>
+                    for ApplyPhaseSvc<T> {
+                        type Response = super::MigrationResponse;
                         type Future = BoxFuture<
                             tonic::Response<Self::Response>,
                             tonic::Status,
                         >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<super::MigrationStepRequest>,
+                            request: tonic::Request<super::MigrationRequest>,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
-                                <T as Migrations>::step(&inner, request).await
+                                <T as Migrations>::apply_phase(&inner, request).await
                             };
                             Box::pin(fut)
                         }
@@ -4355,7 +4300,7 @@ pub mod migrations_server {
                     let max_encoding_message_size = self.max_encoding_message_size;
                     let inner = self.inner.clone();
                     let fut = async move {
-                        let method = StepSvc(inner);
+                        let method = ApplyPhaseSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
@@ -4371,25 +4316,25 @@ pub mod migrations_server {
                     };
                     Box::pin(fut)
                 }
-                "/boomerang.peer.Migrations/Rows" => {
+                "/boomerang.peer.Migrations/ReadRows" => {
                     #[allow(non_camel_case_types)]
-                    struct RowsSvc<T: Migrations>(pub Arc<T>);
+                    struct ReadRowsSvc<T: Migrations>(pub Arc<T>);
                     impl<
                         T: Migrations,
-                    > tonic::server::UnaryService<super::MigrationRowsRequest>
-                    for RowsSvc<T> {
-                        type Response = super::MigrationRowsResponse;
+                    > tonic::server::UnaryService<super::MigrationRequest>
+                    for ReadRowsSvc<T> {
+                        type Response = super::MigrationResponse;
                         type Future = BoxFuture<
                             tonic::Response<Self::Response>,
                             tonic::Status,
                         >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<super::MigrationRowsRequest>,
+                            request: tonic::Request<super::MigrationRequest>,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
-                                <T as Migrations>::rows(&inner, request).await
+                                <T as Migrations>::read_rows(&inner, request).await
                             };
                             Box::pin(fut)
                         }
@@ -4400,7 +4345,7 @@ pub mod migrations_server {
                     let max_encoding_message_size = self.max_encoding_message_size;
                     let inner = self.inner.clone();
                     let fut = async move {
-                        let method = RowsSvc(inner);
+                        let method = ReadRowsSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

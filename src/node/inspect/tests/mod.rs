@@ -18,6 +18,7 @@ use boomerang_schema::keys::parking::DestinationId;
 use boomerang_schema::keys::{HistoryId, Key, RowKey, TagKind};
 use boomerang_schema::rows::destinations::DestinationRow;
 use boomerang_schema::rows::logouts::LogoutsRow;
+use boomerang_schema::rows::migration::{CopyPosition, ImportRow, ImportTotals, Outgoing};
 use boomerang_schema::rows::raft::VoteRow;
 use boomerang_schema::rows::requests::RequestRow;
 use boomerang_schema::rows::restore::{OverdueAction, RestoreState, Resume};
@@ -34,10 +35,11 @@ use boomerang_schema::table::{StateKey, StateRow};
 use boomerang_shard::jobs::{CloseClaim, CloseReason, JobRequest};
 use boomerang_shard::{
     AdminAction, Administer, AuditBatch, Backfill, Batch, BulkUpdate, Cancel, CatchUp, Change,
-    Create, Detach, DispatchStatus, DueIndexProbe, Edit, FailedEntry, Idempotency, InFlightAttempt,
-    InFlightAttempts, MapPhase, Migration, MigrationPhase, MigrationWatermarks, NewSchedule, Park,
-    Pause, Prune, Purge, PutApiKey, PutClient, RaiseFence, Replay, Request, RewindClock,
-    SenderSequence, Settle, ShardClock, SlotMapUpdate, Trigger, WaitRequest,
+    CopySource, Create, Detach, DispatchStatus, DueIndexProbe, Edit, FailedEntry, Idempotency,
+    Import, InFlightAttempt, InFlightAttempts, MapPhase, Migration, MigrationPhase,
+    MigrationWatermarks, NewSchedule, Park, Pause, Prune, Purge, PutApiKey, PutClient, RaiseFence,
+    Replay, Request, RewindClock, SenderSequence, Settle, ShardClock, SlotMapUpdate, Trigger,
+    WaitRequest,
 };
 use boomerang_store::{LogWrite, Store};
 use bytes::Bytes;
@@ -235,11 +237,20 @@ fn every_request() -> Vec<Request> {
     let bytes = Bytes::from_static(b"row");
     let phases = [
         MigrationPhase::Probe,
-        MigrationPhase::Release { slots: slots.clone(), term: 3 },
-        MigrationPhase::Import {
-            policies: vec![policy()],
-            rows: vec![(bytes.clone(), bytes.clone())],
+        MigrationPhase::Track { slots: slots.clone() },
+        MigrationPhase::Prepare {
+            slots: slots.clone(),
+            source: CopySource { copy_id: 2, restore: Some(restore) },
         },
+        MigrationPhase::Release { slots: slots.clone(), term: 3, copy_id: Some(2) },
+        MigrationPhase::Import(Import {
+            from: CopyPosition::start(2),
+            to: import_row().position,
+            policies: vec![policy()],
+            rows: vec![(bytes.clone(), Some(bytes.clone())), (bytes.clone(), None)],
+        }),
+        MigrationPhase::Deduct(Some(import_row().totals)),
+        MigrationPhase::Abandon { slots: slots.clone() },
         MigrationPhase::Acquire {
             slots,
             watermarks: MigrationWatermarks {
@@ -254,7 +265,8 @@ fn every_request() -> Vec<Request> {
     let phase =
         |phase| Request::Migration(Box::new(Migration { number: 4, initial_shards: 2, phase }));
     requests.extend(phases.map(phase));
-    let phases = [MapPhase::Begin(slot_move()), MapPhase::Commit(4), MapPhase::End(4)];
+    let phases =
+        [MapPhase::Begin(slot_move()), MapPhase::Commit(4), MapPhase::End(4), MapPhase::Abandon(5)];
     requests.extend(
         phases.map(|phase| {
             Request::SlotMapUpdate(Box::new(SlotMapUpdate { initial_shards: 2, phase }))
@@ -411,6 +423,15 @@ fn quota() -> Quota {
         registrations_per_second: Some(u64::from(u32::MAX)),
         clients: Some(3),
         queues: Some(4),
+    }
+}
+
+fn import_row() -> ImportRow {
+    let usage = UsageRow { tasks: 1, task_bytes: 2, ..UsageRow::default() };
+    let usage = [(Owner::default(), usage)].into();
+    ImportRow {
+        position: CopyPosition { copy_id: 2, scan_from: None, changes: 3 },
+        totals: ImportTotals { usage, pending: 4, parked: 5, dead_letters: 6, active_runs: 7 },
     }
 }
 
@@ -579,8 +600,22 @@ pub fn fill(store: &Store) {
     put(
         store,
         Key::owned(GROUP),
-        &OwnedRow { slots: slot_move().slots, last_migration: 4, last_import: 3, fence_base: 9 },
+        &OwnedRow {
+            slots: slot_move().slots,
+            last_migration: 4,
+            last_import: 3,
+            fence_base: 9,
+            outgoing: Some(Outgoing {
+                number: 5,
+                slots: slot_move().slots,
+                copy_id: 2,
+                changes: 1,
+            }),
+            uncounted_migration: 2,
+        },
     );
+    put(store, Key::import(GROUP), &import_row());
+    put(store, Key::changes(GROUP, 1), &vec![Bytes::from_static(b"key")]);
     let stored = vec![CreatedTask { number: 4, id: id(), due_ms: 5 }];
     put(store, Key::sender(GROUP, key), &SenderRow { acknowledged_below: 3, stored, seen_ms: 4 });
     let options = CallbackOptions {

@@ -5,7 +5,7 @@ use boomerang_schema::keys::Key;
 use boomerang_schema::overlay::Rows;
 
 use super::*;
-use crate::{Migration, MigrationPhase};
+use crate::{Import, Migration};
 
 fn submit() -> JobRequest {
     submission(NewJob::default(), 0)
@@ -38,10 +38,11 @@ fn id_of_imported_job_is_skipped() {
     let id = *source.jobs().keys().next().unwrap();
     let key = Key::from(Key::job(GroupId(1), id));
     let rows = vec![(key.as_ref()[2..].to_vec().into(), source.rows.0[&key].clone().into())];
-    let phase = MigrationPhase::Import { policies: Vec::new(), rows };
-    let migration = Migration { number: 1, initial_shards: 1, phase };
     let mut target = TestShard::default();
-    target.apply(1, Request::Migration(Box::new(migration)));
+    for phase in Import::all(Vec::new(), rows) {
+        let migration = Migration { number: 1, initial_shards: 1, phase };
+        target.apply(1, Request::Migration(Box::new(migration)));
+    }
     target.request(0, submit());
     assert_eq!(target.jobs().len(), 2);
 }
