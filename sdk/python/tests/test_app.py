@@ -594,7 +594,7 @@ def test_step_after_the_attempt_is_reported(
         leak.enqueue(None).result(timeout="1m")
     with pytest.raises(RuntimeError):
         contexts[0].step("late", pytest.fail)
-    assert "step 'late' did not run" in caplog.text
+    wait_until(lambda: "step 'late' did not run" in caplog.text)
 
 
 def test_invalid_arguments_fail_before_they_have_an_effect(dev: DevNode, queue: str) -> None:
