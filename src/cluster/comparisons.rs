@@ -119,7 +119,9 @@ fn advance(
     let lacks_differing_node = digests
         .iter()
         .any(|(_, node_id, response)| response.is_err() && next.differing_nodes.contains(node_id));
-    if !has_majority || lacks_differing_node {
+    // An operator's range may start beyond rows that have not been compared.
+    let leaves_gap = range.from[..] > previous.resume_from[..];
+    if !has_majority || lacks_differing_node || leaves_gap {
         return None;
     }
     let agreed = digests.iter().find_map(|(_, _, response)| response.as_ref().ok())?;
@@ -167,6 +169,18 @@ mod tests {
         let range = DigestRange { from: previous.resume_from.to_vec(), bytes_max: 10 };
         comparisons.record(&previous, &range, &digests(hashes, resume_from));
         comparisons.get(GROUP)
+    }
+
+    #[test]
+    fn range_after_a_difference_does_not_clear_it() {
+        let comparisons = Comparisons::default();
+        step(&comparisons, "aaa", "k");
+        let previous = step(&comparisons, "aab", "m");
+        for (from, is_cleared) in [("m", false), ("j", true)] {
+            let range = DigestRange { from: from.into(), bytes_max: 10 };
+            comparisons.record(&previous, &range, &digests("aaa", ""));
+            assert_eq!(comparisons.differences().is_empty(), is_cleared, "{from}");
+        }
     }
 
     #[test]

@@ -6,9 +6,9 @@
 //! to hash a range of that snapshot, while the group keeps running. [`crate::comparisons`] records
 //! the results.
 //!
-//! In the background, a shard's leader compares a few megabytes at a time, each range at its own
-//! marker, and pauses after each range. A replica therefore holds a snapshot only briefly, however
-//! large the shard is.
+//! A range has a few megabytes and its own marker, so a replica holds a snapshot only briefly, and a
+//! request is short, however large the shard is. In the background, a shard's leader compares one
+//! range after another, with pauses.
 
 use std::collections::{BTreeMap, HashMap};
 use std::path::PathBuf;
@@ -42,7 +42,7 @@ use crate::status::find_group;
 /// How long a snapshot is retained if its digest is not requested.
 const SNAPSHOT_RETENTION: Duration = Duration::from_secs(60);
 /// How long to wait for a replica's digest. The timeout is long, because a replica may lag far
-/// behind or have millions of rows to read.
+/// behind.
 const DIGEST_TIMEOUT: Duration = Duration::from_secs(45);
 const MARKER_TIMEOUT: Duration = Duration::from_secs(12);
 /// File in the database directory that holds the comparisons, as length-delimited messages.
@@ -50,6 +50,8 @@ const FILE: &str = "replica-comparisons";
 /// The delay after startup, and between checks for due shards while no comparison is advancing.
 const IDLE_INTERVAL: Duration = Duration::from_secs(30);
 const RANGE_BYTES: u64 = 4 * 1024 * 1024;
+/// An operator waits for these, so they are larger, to need fewer markers.
+const REQUESTED_RANGE_BYTES: u64 = 4 * RANGE_BYTES;
 /// A range counts as at least this large, so that many small shards do not cause many markers.
 const CHARGED_BYTES_MIN: u64 = 256 * 1024;
 
@@ -145,14 +147,17 @@ impl Observer for DigestRegistry {
     }
 }
 
-/// Compares all rows of `group` at full speed. The result raises or clears the group's alarm.
+/// Compares the range of `group` that starts at the key `from`, without a pause. A difference raises
+/// the group's alarm, and comparing all ranges in order clears it.
 pub async fn verify(
     cluster: &Cluster,
     local: &DigestRegistry,
     group: GroupId,
+    from: Vec<u8>,
 ) -> Result<ReplicaDigests, RequestError> {
     let previous = cluster.comparisons().get(group);
-    Box::pin(compare(cluster, local, group, &previous, &DigestRange::ALL)).await
+    let range = DigestRange { from, bytes_max: REQUESTED_RANGE_BYTES };
+    Box::pin(compare(cluster, local, group, &previous, &range)).await
 }
 
 /// Collects a digest of `range` from every replica of `group`, and records the result. Fails if no

@@ -41,10 +41,6 @@ pub struct DigestRange {
     pub bytes_max: u64,
 }
 
-impl DigestRange {
-    pub const ALL: Self = Self { from: Vec::new(), bytes_max: u64::MAX };
-}
-
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RangeDigest {
     pub digest: Digest,
@@ -183,7 +179,7 @@ mod tests {
         let snapshot = store.snapshot();
         put(&store, Key::group_range(GROUP).0.join(&[0xff, 9]), &7u64);
         let hash = |range: &DigestRange| digest_range(&snapshot, GROUP, range, || false).unwrap();
-        let all = hash(&DigestRange::ALL).unwrap();
+        let all = hash(&DigestRange { from: Vec::new(), bytes_max: u64::MAX }).unwrap();
         assert_eq!(all.digest, expected);
         assert!(all.resume_from.is_empty());
 

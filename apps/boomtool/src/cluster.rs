@@ -234,12 +234,37 @@ fn pluralize(count: u64, noun: &str) -> String {
     if count == 1 { format!("1 {noun}") } else { format!("{count} {noun}s") }
 }
 
+/// Compares a group's ranges until one is not equal. Returns the last result, with the rows of all.
+async fn verify_ranges(client: &Client, group: u32) -> Result<ReplicaComparison, ClientError> {
+    const RETRIES_MAX: u32 = 10;
+    let bar = super::output::progress("rows compared", None);
+    let mut cursor = String::new();
+    let mut retries = 0;
+    loop {
+        let mut verdict = client.verify_group(group, &cursor).await?;
+        let result = verdict_text(&verdict);
+        // A leader change must not waste the ranges that were equal.
+        if result != EQUAL && result != DIFFERENT && !cursor.is_empty() && retries < RETRIES_MAX {
+            retries += 1;
+            tokio::time::sleep(POLL_INTERVAL).await;
+        } else if verdict.next.is_empty() {
+            verdict.replicas.iter_mut().for_each(|replica| replica.rows += bar.position());
+            bar.finish_and_clear();
+            return Ok(verdict);
+        } else {
+            bar.inc(verdict.replicas.first().map_or(0, |replica| replica.rows));
+            cursor = verdict.next;
+            retries = 0;
+        }
+    }
+}
+
 async fn verify(client: &Client, context: &Context) -> Result<(), ToolError> {
     let groups = client.cluster_groups().await?.groups;
     let mut different_shards = 0;
     let mut uncompared_shards = 0;
     for group in &groups {
-        let verdict = client.verify_group(group.group).await?;
+        let verdict = verify_ranges(client, group.group).await?;
         let result = verdict_text(&verdict);
         different_shards += u32::from(result == DIFFERENT);
         uncompared_shards += u32::from(result != EQUAL && result != DIFFERENT);
@@ -696,11 +721,16 @@ mod tests {
                         rows,
                         ..Default::default()
                     };
-                    let replicas = vec![digest(1, 10), digest(2, 10), digest(3, 11)];
+                    let (rows, next) = match args.cursor.as_str() {
+                        "" => ([4, 4, 4], "ab"),
+                        _ => ([6, 6, 7], ""),
+                    };
+                    let replicas = (1..).zip(rows).map(|(id, rows)| digest(id, rows)).collect();
                     response(Some(Body::Verdict(ReplicaComparison {
                         group: 4,
                         replicas,
                         failed: String::new(),
+                        next: next.into(),
                     })))
                 }
                 Action::Drain(args) if args.node_id == 2 => response(None),

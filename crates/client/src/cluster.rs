@@ -36,10 +36,15 @@ impl Client {
         body!(self.cluster_request(Action::Groups(ClusterGroupsRequest {})).await?, Groups)
     }
 
-    /// Makes every replica of a Raft group compute a digest of its state at the same log entry.
-    /// Group 0 is the system shard.
-    pub async fn verify_group(&self, group: u32) -> Result<ReplicaComparison, ClientError> {
-        body!(self.cluster_request(Action::Verify(ClusterVerifyRequest { group })).await?, Verdict)
+    /// Makes every replica of a Raft group compute a digest of one range of its state at the same
+    /// log entry. Group 0 is the system shard. `cursor` is empty, or the previous result's `next`.
+    pub async fn verify_group(
+        &self,
+        group: u32,
+        cursor: &str,
+    ) -> Result<ReplicaComparison, ClientError> {
+        let request = ClusterVerifyRequest { group, cursor: cursor.to_owned() };
+        body!(self.cluster_request(Action::Verify(request)).await?, Verdict)
     }
 
     /// Resets a Raft group's replicated time to its leader's clock. That time normally never

@@ -2538,8 +2538,7 @@ export interface paths {
         put?: never;
         /**
          * Compare the replicas of a Raft group
-         * @description Each replica reads all its rows to compute a digest, which can take a long time for a large
-         *     shard.
+         * @description One request compares about 16 MiB. Repeat it with `next` as the cursor to compare the rest.
          */
         post: operations["verify_group"];
         delete?: never;
@@ -5818,6 +5817,8 @@ export interface components {
             replicas: components["schemas"]["ReplicaDigest"][];
             /** @description Why the check could not start. Unset if all replicas were queried. */
             failed?: string | null;
+            /** @description The cursor of the next range. Unset after the last one, or if the replicas did not agree. */
+            next?: string | null;
             /** @description Whether all replicas responded with the same digest. */
             agree: boolean;
         };
@@ -14722,6 +14723,7 @@ export interface operations {
     verify_group: {
         parameters: {
             query?: {
+                cursor?: string;
                 /**
                  * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
                  *     otherwise the oldest namespace in which the client has a role. Can also be set with the

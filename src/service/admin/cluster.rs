@@ -34,6 +34,7 @@ use boomerang_wire::proto::{
     ClusterRequest, ClusterResponse, GetShardMapRequest, GetShardMapResponse,
     UpgradeClusterRequest, UpgradeClusterResponse,
 };
+use data_encoding::HEXLOWER;
 
 use super::administer;
 use super::repair_clock::repair;
@@ -100,7 +101,10 @@ async fn handle(
         Some(Action::Settings(_)) => Ok(Some(Body::Settings(settings(service)))),
         Some(Action::Verify(params)) => {
             let group = parse_group(&service.node, params.group)?;
-            let verdict = verify(&service.node.cluster, &service.digests, group).await;
+            let from = HEXLOWER.decode(params.cursor.as_bytes()).map_err(|_| {
+                Problem::invalid("cursor", "must be the `next` of the previous result")
+            })?;
+            let verdict = verify(&service.node.cluster, &service.digests, group, from).await;
             Ok(Some(Body::Verdict(verdict_to_proto(group, verdict))))
         }
         Some(Action::RepairClock(params)) => {
@@ -272,6 +276,13 @@ async fn rebalance(node: &Node, session: &Session, shards: u32) -> Result<(), Pr
     .await
 }
 
+/// The cursor of the next range, if every replica has sent the same digest.
+fn next_range(digests: &ReplicaDigests) -> Option<String> {
+    let mut found = digests.iter().map(|(_, _, digest)| digest.as_ref().ok());
+    let first = found.next()??;
+    found.all(|other| other == Some(first)).then(|| HEXLOWER.encode(&first.resume_from))
+}
+
 fn verdict_to_proto(
     group: GroupId,
     verdict: Result<ReplicaDigests, RequestError>,
@@ -295,6 +306,7 @@ fn verdict_to_proto(
     };
     proto::ReplicaComparison {
         group: group.0.into(),
+        next: verdict.as_ref().ok().and_then(next_range).unwrap_or_default(),
         failed: verdict.as_ref().err().map(ToString::to_string).unwrap_or_default(),
         replicas: verdict.into_iter().flatten().map(replica).collect(),
     }
@@ -730,7 +742,7 @@ mod tests {
         let nodes = request(Action::Nodes(proto::ClusterNodesRequest {}));
         assert_problem(
             "non-admin caller",
-            &fixture.expect_rejection(&fixture.client(), nodes).await,
+            &fixture.expect_rejection(&fixture.client(), nodes.clone()).await,
             Code::Unauthorized,
             "administrator",
         );
@@ -739,7 +751,9 @@ mod tests {
             panic!("expected a node list")
         };
         assert_eq!(status.nodes.len(), 1);
-        let verify = |group| request(Action::Verify(proto::ClusterVerifyRequest { group }));
+        let verify = |group| {
+            request(Action::Verify(proto::ClusterVerifyRequest { group, ..Default::default() }))
+        };
         let move_replica =
             request(Action::Move(proto::MoveReplica { shard: 0, from_node: 1, to_node: 2 }));
         for (name, request, text) in [

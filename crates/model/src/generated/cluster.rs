@@ -28,6 +28,17 @@ pub struct GroupPath {
 }
 
 #[derive(Debug, Clone, Default, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub struct VerifyQuery {
+    pub cursor: Option<String>,
+}
+
+impl QueryParams for VerifyQuery {
+    const NAMES: &[&str] = &["cursor"];
+}
+
+#[derive(Debug, Clone, Default, Deserialize, IntoParams)]
 #[into_params(parameter_in = Path)]
 pub struct ShardPath {
     /// Shard number. The system shard cannot be moved.
@@ -329,6 +340,9 @@ pub struct ReplicaComparison {
     /// Why the check could not start. Unset if all replicas were queried.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub failed: Option<String>,
+    /// The cursor of the next range. Unset after the last one, or if the replicas did not agree.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub next: Option<String>,
     /// Whether all replicas responded with the same digest.
     pub agree: bool,
 }
@@ -339,6 +353,7 @@ impl ReplicaComparison {
             shard: convert::shard_of_group(message.group),
             replicas: message.replicas.into_iter().map(ReplicaDigest::from).collect(),
             failed: convert::non_empty(message.failed),
+            next: convert::non_empty(message.next),
             agree: Default::default(),
         }
     }

@@ -4776,7 +4776,7 @@ pub struct NodeAddress {
 }
 /// Inspects or manages the cluster. Any node accepts it. Requires `admin@*`.
 #[allow(clippy::all)]
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ClusterRequest {
     /// The operation to perform.
     #[prost(
@@ -4789,7 +4789,7 @@ pub struct ClusterRequest {
 pub mod cluster_request {
     /// The operation to perform.
     #[allow(clippy::all)]
-    #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Oneof)]
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
     pub enum Action {
         #[prost(message, tag = "1")]
         Nodes(super::ClusterNodesRequest),
@@ -5165,14 +5165,17 @@ pub struct Rebalance {
     #[prost(uint32, tag = "1")]
     pub shards: u32,
 }
-/// Checks a shard for consistency by having each replica compute a digest of its state at the same
-/// Raft log entry.
+/// Checks a shard for consistency by having each replica compute a digest of the next range of its
+/// state at the same Raft log entry.
 #[allow(clippy::all)]
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ClusterVerifyRequest {
     /// The shard's Raft group. See `RaftGroup.group`.
     #[prost(uint32, tag = "1")]
     pub group: u32,
+    /// The `next` of the previous result. Default: the shard's first range.
+    #[prost(string, tag = "2")]
+    pub cursor: ::prost::alloc::string::String,
 }
 /// The result of a `ClusterVerifyRequest`. The replicas are consistent if their digests are equal.
 #[allow(clippy::all)]
@@ -5185,6 +5188,9 @@ pub struct ReplicaComparison {
     /// Why the check could not start. Unset if all replicas were queried.
     #[prost(string, tag = "3")]
     pub failed: ::prost::alloc::string::String,
+    /// The cursor of the next range. Unset after the last one, or if the replicas did not agree.
+    #[prost(string, tag = "4")]
+    pub next: ::prost::alloc::string::String,
 }
 /// The digest of one replica.
 #[allow(clippy::all)]

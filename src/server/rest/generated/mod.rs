@@ -2176,19 +2176,21 @@ async fn move_replica(
 
 /// Compare the replicas of a Raft group
 ///
-/// Each replica reads all its rows to compute a digest, which can take a long time for a large
-/// shard.
+/// One request compares about 16 MiB. Repeat it with `next` as the cursor to compare the rest.
 #[endpoint(
     post, path = "/v1/groups/{shard}/verify", tag = "cluster",
-    params(GroupPath),
+    params(GroupPath, VerifyQuery),
     responses((status = 200, description = "The digest of each replica", body = ReplicaComparison))
 )]
 async fn verify_group(
     caller: HttpCaller,
     Path(group_path): Path<GroupPath>,
+    query: QueryString,
 ) -> Result<Response, Failure> {
+    let verify_query: VerifyQuery = query.parse()?;
     let mut request = proto::ClusterVerifyRequest::default();
     request.group = convert::group_number("shard", group_path.shard)?;
+    request.cursor = verify_query.cursor.unwrap_or_default();
     let action = Some(proto::cluster_request::Action::Verify(request));
     let request = proto::ClusterRequest { action };
     let response = caller.call(request).await?;

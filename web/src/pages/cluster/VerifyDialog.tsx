@@ -15,12 +15,19 @@ const ATTEMPTS_MAX = 5;
 const BACKOFF_STEP_MS = 500;
 
 /** Retries if the comparison could not start, which happens during a leader change. */
-async function verify(shard: string, signal: AbortSignal): Promise<Verdict> {
+async function verifyRange(shard: string, cursor: string | undefined, signal: AbortSignal): Promise<Verdict> {
   for (let attempt = 1; ; attempt++) {
-    const verdict = await call("post /v1/groups/{shard}/verify", { shard }, undefined, { signal });
+    const verdict = await call("post /v1/groups/{shard}/verify", { shard, cursor }, undefined, { signal });
     if (!verdict.failed || attempt === ATTEMPTS_MAX) return verdict;
     await new Promise((resolve) => setTimeout(resolve, attempt * BACKOFF_STEP_MS));
   }
+}
+
+/** Returns the verdict on the last range, or on the first that the replicas do not agree on. */
+async function verify(shard: string, signal: AbortSignal): Promise<Verdict> {
+  let verdict = await verifyRange(shard, undefined, signal);
+  while (verdict.next) verdict = await verifyRange(shard, verdict.next, signal);
+  return verdict;
 }
 
 /** Compares the replicas of each shard, one shard at a time. Closing the dialog stops it. */
