@@ -44,7 +44,7 @@ pub struct DigestRange {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RangeDigest {
     pub digest: Digest,
-    /// Size of the keys and values that were read.
+    /// Size of the keys and values that were hashed.
     pub bytes: u64,
     /// Where the next range starts. Empty at the end of the group. It depends only on the rows that
     /// were read, so replicas with equal digests agree on it.
@@ -61,7 +61,6 @@ pub fn digest_range(
     let (start, until) = Key::group_range(group);
     let mut from = Key::from_stored(range.from.clone()).clamp(start, until.clone());
     let mut digester = Digester::new(group);
-    let mut bytes = 0;
     let resume_from = 'pages: loop {
         if is_cancelled() {
             return Ok(None);
@@ -69,15 +68,14 @@ pub fn digest_range(
         let page = snapshot.page(&from, &until, PAGE_BYTES)?;
         for (key, value) in page.decode() {
             digester.add(key, value)?;
-            bytes += (key.len() + value.len()) as u64;
-            if bytes >= range.bytes_max {
+            if digester.bytes >= range.bytes_max {
                 break 'pages Key::from_stored(key.to_vec()).join(&[0]).into_bytes();
             }
         }
         let Some(last_key) = page.resume_after else { break Vec::new() };
         from = Key::from_stored(last_key).join(&[0]);
     };
-    Ok(Some(RangeDigest { digest: digester.finish(), bytes, resume_from }))
+    Ok(Some(RangeDigest { bytes: digester.bytes, digest: digester.finish(), resume_from }))
 }
 
 /// Builds a digest incrementally. Rows must be added in key order.
@@ -86,6 +84,8 @@ pub struct Digester {
     terms_key: Key,
     digest: Digest,
     hash: Sha256,
+    /// Size of the hashed rows. The others may differ between equal replicas.
+    bytes: u64,
 }
 
 impl Digester {
@@ -96,6 +96,7 @@ impl Digester {
             terms_key: Key::term_starts(group).into(),
             digest,
             hash: Sha256::new(),
+            bytes: 0,
         }
     }
 
@@ -108,6 +109,7 @@ impl Digester {
             return Ok(());
         }
         self.digest.rows += 1;
+        self.bytes += (key.len() + value.len()) as u64;
         // The length prefix makes the boundaries between keys and values unambiguous.
         for part in [key, value] {
             self.hash.update((part.len() as u64).to_be_bytes());
@@ -194,5 +196,11 @@ mod tests {
         assert_eq!(parts.iter().map(|part| part.digest.rows).sum::<u64>(), expected.rows);
         assert_eq!(parts.iter().map(|part| part.bytes).sum::<u64>(), all.bytes);
         assert_eq!(digest_range(&snapshot, GROUP, &range, || true).unwrap(), None);
+
+        // Equal replicas must end their ranges at the same rows.
+        put(&store, Key::term_starts(GROUP), &vec![0u8; 100]);
+        store.write_state([(Key::group_range(GROUP).0.join(&[0xff, 9]), Write::Delete)]).unwrap();
+        let range = DigestRange { from: Vec::new(), bytes_max: u64::MAX };
+        assert_eq!(digest_range(&store.snapshot(), GROUP, &range, || false).unwrap(), Some(all));
     }
 }

@@ -280,7 +280,9 @@ async fn rebalance(node: &Node, session: &Session, shards: u32) -> Result<(), Pr
 fn next_range(digests: &ReplicaDigests) -> Option<String> {
     let mut found = digests.iter().map(|(_, _, digest)| digest.as_ref().ok());
     let first = found.next()??;
-    found.all(|other| other == Some(first)).then(|| HEXLOWER.encode(&first.resume_from))
+    let agree =
+        found.all(|other| other.is_some_and(|other| other.digest.hash == first.digest.hash));
+    agree.then(|| HEXLOWER.encode(&first.resume_from))
 }
 
 fn verdict_to_proto(
