@@ -340,7 +340,9 @@ impl DeadLetterExpiry {
         dead_letters: Vec<DeadLetterId>,
         owner: Option<Owner>,
     ) -> bool {
-        let count = dead_letters.len() as u64;
+        // The shard skips those that it has imported but does not own yet.
+        let Ok(owned) = deps.proposer.slots().owned(self.group) else { return false };
+        let count = dead_letters.iter().filter(|id| owned.contains(id.task.slot())).count() as u64;
         let result = deps
             .proposer
             .submit_and_wait(self.group, Proposal::Plain(Request::Expire(dead_letters)))

@@ -149,10 +149,12 @@ fn survey_replica(
 }
 
 /// Returns the request if it affects which shard owns a slot.
-fn ownership_change(request: Request) -> Option<Request> {
-    match &request {
+fn ownership_change(mut request: Request) -> Option<Request> {
+    match &mut request {
         Request::SlotMapUpdate(_) => {}
-        Request::Migration(migration) => match &migration.phase {
+        Request::Migration(migration) => match &mut migration.phase {
+            // The survey has no counters to subtract from.
+            MigrationPhase::Deduct(totals) => *totals = None,
             MigrationPhase::Track { .. }
             | MigrationPhase::Prepare { .. }
             | MigrationPhase::Release { .. }
@@ -160,7 +162,6 @@ fn ownership_change(request: Request) -> Option<Request> {
             | MigrationPhase::Abandon { .. } => {}
             MigrationPhase::Probe
             | MigrationPhase::Import(_)
-            | MigrationPhase::Deduct(_)
             | MigrationPhase::Clear { .. }
             | MigrationPhase::ConfigureFeeds(_) => return None,
         },

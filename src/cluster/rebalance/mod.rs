@@ -21,9 +21,9 @@ use std::time::Duration;
 use boomerang_core::{GroupId, SlotMove, SlotSet};
 use boomerang_dispatch::propose::Proposal;
 use boomerang_schema::keys::Key;
-use boomerang_shard::{MapPhase, MigrationPhase, Reply, Request, SlotMapUpdate};
+use boomerang_shard::{MapPhase, Migration, MigrationPhase, Reply, Request, SlotMapUpdate};
 use leaders::ClusterMigrator;
-use phases::{PAGE_ROWS_MAX, PhaseSender, Transfer};
+use phases::{Migrator, PAGE_ROWS_MAX, PhaseSender, Transfer};
 use tokio::time::{Instant, timeout};
 
 use crate::error::RequestError;
@@ -35,6 +35,12 @@ const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// How long a migration may keep failing before a warning is logged, and the interval between
 /// warnings.
 const WARN_INTERVAL: Duration = Duration::from_secs(10);
+/// An attempt that has run this long before it fails has made progress, because every request times
+/// out sooner.
+const PROGRESS_AFTER: Duration = Duration::from_secs(60);
+/// How long a migration may fail before it is abandoned, so that the source stops logging changes.
+/// It starts again once the target accepts writes.
+const ABANDON_AFTER: Duration = Duration::from_secs(600);
 /// Maximum number of slots in one migration, whose rows are stored twice until it ends. Each
 /// migration scans the source's tasks, so smaller ones would cost more in total.
 const SLOTS_PER_MIGRATION: usize = 256;
@@ -46,6 +52,7 @@ pub async fn run(migrator: ClusterMigrator) {
     let mut warned_at = Instant::now();
     loop {
         changes.mark_unchanged();
+        let started_at = Instant::now();
         match advance_while_coordinator(&migrator).await {
             Ok(true) => failing_since = None,
             Ok(false) => {
@@ -53,7 +60,11 @@ pub async fn run(migrator: ClusterMigrator) {
                 let _ = timeout(POLL_INTERVAL, changes.changed()).await;
             }
             Err(error) => {
+                failing_since.take_if(|_| started_at.elapsed() >= PROGRESS_AFTER);
                 let since = *failing_since.get_or_insert_with(Instant::now);
+                if since.elapsed() >= ABANDON_AFTER && abandon(&migrator).await.is_ok() {
+                    failing_since = None;
+                }
                 if since.elapsed() >= WARN_INTERVAL && warned_at.elapsed() >= WARN_INTERVAL {
                     warned_at = Instant::now();
                     tracing::warn!(
@@ -68,6 +79,21 @@ pub async fn run(migrator: ClusterMigrator) {
             }
         }
     }
+}
+
+/// Tells the source to keep its slots, unless it has released them. [`advance`] does the rest.
+async fn abandon(migrator: &ClusterMigrator) -> Result<(), RequestError> {
+    let local = migrator.local();
+    let Some(row) = Key::slots().read(&local.store)? else { return Ok(()) };
+    let Some(SlotMove { slots, from, .. }) = row.migration.map(|row| row.slot_move) else {
+        return Ok(());
+    };
+    let migration = Migration {
+        number: row.last_migration,
+        initial_shards: local.proposer.slots().initial_shards(),
+        phase: MigrationPhase::Abandon { slots },
+    };
+    migrator.apply_phase(GroupId::of_shard(from), migration).await.map(drop)
 }
 
 fn is_coordinator(migrator: &ClusterMigrator) -> bool {
@@ -126,7 +152,7 @@ async fn advance(migrator: &ClusterMigrator) -> Result<bool, RequestError> {
                 sender.send(to, MigrationPhase::ConfigureFeeds(feeds)).await?;
             }
             let Transfer::Acquired(totals) = sender.transfer_slots().await? else {
-                tracing::info!(slots = slots.len(), %from, %to, "slot migration starts again after a rollback");
+                tracing::info!(slots = slots.len(), %from, %to, "slot migration was abandoned, and starts again");
                 record(MapPhase::Abandon(number)).await?;
                 return Ok(true);
             };

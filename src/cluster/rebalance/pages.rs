@@ -40,7 +40,7 @@ pub(super) fn read_page(
     let outgoing = owned.and_then(|owned| owned.outgoing).filter(|outgoing| {
         outgoing.copy_id == request.from.copy_id && outgoing.slots == request.slots
     });
-    if outgoing.is_none() && !is_released && !request.keys_only {
+    if outgoing.is_none() && !request.keys_only {
         return Err(RequestError::Failed(format!("shard {group} does not track these slots")));
     }
     let page = RowPage { next: request.from.clone(), is_released, ..RowPage::default() };

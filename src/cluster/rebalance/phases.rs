@@ -121,14 +121,15 @@ impl PhaseSender<'_> {
             PhaseOutcome::Abandoned => None,
             other => return Err(unexpected(&other)),
         };
-        if !self.may_continue(source, position.as_ref()).await?
-            && self.send(from, MigrationPhase::Abandon { slots: self.slots() }).await?
-                == PhaseOutcome::Abandoned
+        if let Some(position) = position
+            && self.may_continue(source, &position).await?
         {
-            return self.discard_copy().await;
+            return self.copy_and_switch(position).await;
         }
-        let position = position.ok_or_else(|| unexpected(&PhaseOutcome::Abandoned))?;
-        self.copy_and_switch(position).await
+        match self.send(from, MigrationPhase::Abandon { slots: self.slots() }).await? {
+            PhaseOutcome::Abandoned => self.discard_copy().await,
+            other => Err(unexpected(&other)),
+        }
     }
 
     /// False if a restore or a recovery has rolled back the source or the target, so that the target
@@ -136,11 +137,11 @@ impl PhaseSender<'_> {
     async fn may_continue(
         &self,
         source: CopySource,
-        position: Option<&CopyPosition>,
+        position: &CopyPosition,
     ) -> Result<bool, RequestError> {
-        let Some(position) = position.filter(|position| position.copy_id == source.copy_id) else {
+        if position.copy_id != source.copy_id {
             return Ok(false);
-        };
+        }
         let mut from = position.clone();
         if from == CopyPosition::start(source.copy_id) {
             while from.scan_from.is_some() {
@@ -158,7 +159,9 @@ impl PhaseSender<'_> {
         let SlotMove { from, to, .. } = *self.slot_move;
         let copy_id = Some(position.copy_id);
         let mut copy = Copy { sender: self, imported: position.clone(), next: position };
-        copy.until(|page| page.changes_left <= self.page_rows_max as u64 / 4).await?;
+        // A page of large rows is short, and then so must the rest be.
+        copy.until(|page| page.changes_left <= page.rows.len().min(self.page_rows_max / 4) as u64)
+            .await?;
         // The source first waits for its attempts in flight, and the copy keeps up meanwhile. The
         // source's leader fills in its term.
         let release = async {

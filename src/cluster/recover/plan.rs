@@ -148,9 +148,10 @@ impl SlotRepair {
     }
 
     fn can_apply_to(&self, row: &OwnedRow) -> bool {
-        // An unfinished import leaves tasks without some of their rows.
+        // An unfinished or abandoned import leaves tasks without some of their rows.
+        let is_abandoned = row.last_import > 0 && row.uncounted_migration == row.last_import;
         let acquires_partial_import =
-            !self.acquire.is_empty() && row.last_import > row.last_migration;
+            !self.acquire.is_empty() && (row.last_import > row.last_migration || is_abandoned);
         !acquires_partial_import && row.last_migration + self.phases() <= self.number
     }
 
@@ -384,17 +385,18 @@ fn candidates(replicas: &Replicas<'_>, after_rollback: bool) -> Vec<Candidate> {
 }
 
 /// Returns the slots that `shard` should own, and the highest migration number that its repair may
-/// use. `slots` is the assignment in `map`, which a pending migration has not changed yet.
+/// use. `slots` is the assignment in `map`, which a pending migration has not changed yet. Fails
+/// with the target shard if that migration cannot resume.
 fn repair_target(
     shard: ShardId,
     slots: &Slots,
     map: &SlotsRow,
     owned: &BTreeMap<GroupId, OwnedRow>,
-) -> (SlotSet, u64) {
+) -> Result<(SlotSet, u64), GroupId> {
     let latest = map.last_migration;
     let mut expected = slots.owned_by(shard);
     let Some(pending) = map.migration.as_ref().filter(|row| !row.transferred) else {
-        return (expected, latest);
+        return Ok((expected, latest));
     };
     let SlotMove { slots: moving, from, to } = &pending.slot_move;
     let has_ended_with = |shard: ShardId, owns_slots: bool| {
@@ -404,15 +406,19 @@ fn repair_target(
     };
     let is_released = has_ended_with(*from, false);
     let is_acquired = has_ended_with(*to, true);
+    // The source has begun to delete what the target has not copied.
+    if is_released && !is_acquired && owned[&GroupId::of_shard(*from)].outgoing.is_none() {
+        return Err(GroupId::of_shard(*to));
+    }
     if shard == *from && (is_released || is_acquired) {
         expected.remove(moving);
-        (expected, latest)
+        Ok((expected, latest))
     } else if shard == *to && is_acquired {
         expected.add(moving);
-        (expected, latest)
+        Ok((expected, latest))
     } else {
         // Leave the latest number to the pending migration, which resumes or is abandoned.
-        (expected, latest.saturating_sub(1))
+        Ok((expected, latest.saturating_sub(1)))
     }
 }
 
@@ -524,12 +530,12 @@ impl Plan {
         let slots = map.slots().map_err(|_| GroupId::SYSTEM)?;
         let latest = map.last_migration;
         // A system shard that has missed a migration would use its number again.
-        if owned.values().any(|row| row.last_migration.max(row.last_import) > latest) {
+        if owned.values().any(|row| row.highest_migration() > latest) {
             return Err(GroupId::SYSTEM);
         }
         for (&group, row) in owned {
             let Some(shard) = group.shard() else { continue };
-            let (expected, number) = repair_target(shard, &slots, map, owned);
+            let (expected, number) = repair_target(shard, &slots, map, owned)?;
             let repair = SlotRepair::new(&row.slots, expected, number);
             if repair.phases() == 0 {
                 continue;
@@ -598,6 +604,7 @@ mod tests {
     use boomerang_raft::history::History;
     use boomerang_schema::keys::Key;
     use boomerang_schema::overlay::Overlay;
+    use boomerang_schema::rows::migration::Outgoing;
     use boomerang_schema::rows::{Applied, MigrationRow, ShardMetaRow};
     use boomerang_shard::Batch;
     use boomerang_store::memory::MemoryDisk;
@@ -867,7 +874,7 @@ mod tests {
     }
 
     /// A sole survivor whose groups have applied the given number of their phases of migration 1.
-    /// The system shard has Begin, Commit and End, the source has Release, and the target has
+    /// The system shard has Begin, Commit and End, the source has Release and Deduct, and the target has
     /// Prepare and Acquire.
     fn migrating(system: u8, source: u8, target: u8) -> Survey {
         let from = ShardId(0);
@@ -889,6 +896,8 @@ mod tests {
             first.slots.remove(&moving());
             first.last_migration = 1;
         }
+        let outgoing = Outgoing { number: 1, slots: moving(), copy_id: 0, changes: 0 };
+        first.outgoing = (source == 1).then_some(outgoing);
         second.last_import = u64::from(target >= 1);
         if target >= 2 {
             second.slots.add(&moving());
@@ -919,6 +928,8 @@ mod tests {
             ((0, 0, 1), Err(SYSTEM)),
             ((1, 0, 1), Ok((0, 0))),
             ((2, 1, 1), Err(SECOND)),
+            ((1, 2, 1), Err(SECOND)),
+            ((1, 2, 2), Ok((0, 0))),
         ] {
             let found = make_plan(&migrating(phases.0, phases.1, phases.2)).map(|plan| {
                 let repair = |group: GroupId| plan.rebuilt[&group].slot_repair.clone();

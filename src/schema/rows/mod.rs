@@ -953,6 +953,14 @@ pub struct OwnedRow {
     pub uncounted_migration: u64,
 }
 
+impl OwnedRow {
+    /// The number of the last migration that has reached this shard.
+    pub fn highest_migration(&self) -> u64 {
+        let outgoing = self.outgoing.as_ref().map_or(0, |outgoing| outgoing.number);
+        self.last_migration.max(self.last_import).max(outgoing)
+    }
+}
+
 /// The cluster's slot map. Not stored until it differs from the initial map.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SlotsRow {

@@ -288,7 +288,6 @@ impl Shard<'_, '_> {
         Migration { number, initial_shards, phase }: Migration,
     ) -> Result<Reply, StoreError> {
         let owned = owned_slots(self.owned.clone(), self.group, initial_shards);
-        let outgoing_number = owned.outgoing.as_ref().map_or(0, |outgoing| outgoing.number);
         let outcome = match phase {
             MigrationPhase::Probe => PhaseOutcome::Done,
             MigrationPhase::ConfigureFeeds(settings) => {
@@ -296,9 +295,7 @@ impl Shard<'_, '_> {
                 PhaseOutcome::Done
             }
             // A later migration may be moving the same slots back, and have imported their rows.
-            _ if number < owned.last_migration.max(owned.last_import).max(outgoing_number) => {
-                PhaseOutcome::Ignored
-            }
+            _ if number < owned.highest_migration() => PhaseOutcome::Ignored,
             MigrationPhase::Track { slots } => self.track(owned, number, slots),
             MigrationPhase::Prepare { slots, source } => {
                 self.prepare_import(owned, number, &slots, source)?
@@ -463,7 +460,7 @@ impl Shard<'_, '_> {
     ) -> Result<PhaseOutcome, StoreError> {
         // Without `outgoing`, either this phase is repeated, or the totals are not those of this
         // shard's rows because a recovery has released the slots.
-        if owned.outgoing.is_some() {
+        if owned.outgoing.as_ref().is_some_and(|outgoing| outgoing.number == number) {
             if let Some(totals) = totals {
                 self.count_totals(&totals, -1)?;
                 owned.uncounted_migration = number;
