@@ -107,7 +107,7 @@ checks!(
     ALL => bulk_changes_match_exact_names,
     ALL => job_waits_for_a_signal,
     ALL => bulk_retry_skips_child_jobs,
-    ALL => bulk_cancel_spares_failure_handlers_unless_it_names_them,
+    ALL => bulk_cancel_spares_failure_handlers,
     ALL => heartbeats_in_a_batch_are_independent,
     // The CLI pages by itself, and neither prints nor accepts a cursor.
     [Rest, Grpc, Tcp] => cursor_is_bound_to_its_filter,
@@ -410,7 +410,7 @@ async fn job_waits_for_a_signal(api: &Api) {
     api.fails(Signal(id, "paid", json!({})), "too_late").await;
 }
 
-async fn bulk_cancel_spares_failure_handlers_unless_it_names_them(api: &Api) {
+async fn bulk_cancel_spares_failure_handlers(api: &Api) {
     if api.kind != Kind::Jobs {
         return;
     }
