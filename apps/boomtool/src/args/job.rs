@@ -313,6 +313,10 @@ pub struct JobInputArgs {
     #[arg(long, value_name = "DURATION", value_parser = parse_nonzero)]
     #[arg(hide_short_help = true)]
     lease: Option<Span>,
+    /// Handler of a job that is created if this one finally fails or is cancelled
+    #[arg(long, value_name = "NAME")]
+    #[arg(hide_short_help = true)]
+    failure_handler: Option<String>,
 }
 
 const HANDLER_CONFLICTS: [&str; 7] =
@@ -333,6 +337,7 @@ impl JobInputArgs {
         JobTemplate {
             queue: self.queue,
             handler: self.handler,
+            failure_handler: self.failure_handler,
             command: self.shell.map(api::JobCommand::Shell).or(argv),
             env: self.env.into_iter().collect(),
             working_dir: self.working_dir,
