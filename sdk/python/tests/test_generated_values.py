@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 import itertools
 import json
+import os
 import sys
 from collections import Counter, OrderedDict, defaultdict, deque
 from datetime import date, datetime, time, timedelta, timezone
@@ -18,7 +19,7 @@ from zoneinfo import ZoneInfo
 
 import pydantic
 import pytest
-from hypothesis import HealthCheck, given, settings, strategies as st
+from hypothesis import HealthCheck, example, given, settings, strategies as st
 from pydantic import BaseModel, Field, SecretBytes, SecretStr
 
 from boomerang_sdk import ValidationError, _requests, _step_values
@@ -30,7 +31,11 @@ T = TypeVar("T")
 Case = tuple[Any, Any]
 NAMES = (f"Type{number}" for number in itertools.count())
 SETTINGS = settings(
-    max_examples=300, deadline=None, database=None, suppress_health_check=list(HealthCheck)
+    max_examples=300,
+    deadline=None,
+    database=None,
+    suppress_health_check=list(HealthCheck),
+    derandomize=os.environ.get("BOOMERANG_SEED") != "random",
 )
 
 
@@ -214,6 +219,8 @@ def test_supported_value_arrives(case: Case) -> None:
         SUPPORTED_WRAPPERS + AWKWARD_WRAPPERS,
     )
 )
+@example(instance(model(type(None), Field(None, exclude=True)), None))
+@example(instance(model(type(None), Field(None, serialization_alias="Item")), None))
 def test_any_value_arrives_or_is_refused(case: Case) -> None:
     hint, value = case
     try:

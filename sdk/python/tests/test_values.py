@@ -128,7 +128,7 @@ def test_value_survives_json(hint: Any, value: Any) -> None:
         (
             list[Login],
             [Login(key=SecretStr("a"), note="b")],
-            "payload[0].note: would arrive with another value",
+            "payload[0].note: would be lost",
         ),
         (Login, Login(key=SecretStr("a"), raw=b"\xff"), "payload.raw: cannot be serialized"),
         (dict[Union[int, str], int], {1: 1, "1": 2}, "payload.1: would"),

@@ -147,6 +147,9 @@ def _compare(sent: Any, arrived: Any, path: str = "") -> None:
             path,
         )
     elif is_record:
+        # A field that was set to its default differs from one that was not set.
+        if is_model(kind) and (lost := sent.model_fields_set - arrived.model_fields_set):
+            raise ValidationError("would be lost", f"{path}.{min(lost)}")
         sent, arrived = attributes(sent), attributes(arrived)
     elif isinstance(sent, (set, frozenset)):
         sent, arrived = dict.fromkeys(sent), dict.fromkeys(arrived)
