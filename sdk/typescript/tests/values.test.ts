@@ -10,6 +10,8 @@ import { Boomerang, type Schema, defineJob, defineSignal } from "../src/node/ind
 import { decode, encode } from "../src/schema.js";
 import { failsAtOnce, node, setUp } from "./apps.js";
 
+if (process.env.BOOMERANG_SEED !== "random") fc.configureGlobal({ seed: 1 });
+
 class Account {
   constructor(readonly id: number) {}
 }
