@@ -48,7 +48,7 @@ injected_faults! {
     skip_membership_check: SkipMembershipCheck, ["lost", "occurrences", "reads"], 28, 0..60;
     leak_replica_data: LeakReplicaData, ["places"], 1, 0..20;
     lose_in_flight: LoseInFlight, ["duplicates"], 6, 0..60;
-    ignore_migration_watermarks: IgnoreMigrationWatermarks, ["answers", "duplicates", "fences"], 19, 0..60;
+    ignore_migration_watermarks: IgnoreMigrationWatermarks, ["answers", "duplicates", "fences"], 24, 0..60;
     drop_migrated_change: DropMigratedChange, ["lost", "answers", "reads"], 0, 0..60;
     upgrade_format_early: UpgradeFormatEarly, ["nodes"], 2, 0..60;
     trust_clock: TrustClock, ["early"], 5, 0..60;
