@@ -78,7 +78,7 @@ def play() -> None:
         print(f"{tenant}: {services.calls[tenant]} OCR calls, {services.peak[tenant]} at once")
 
 
-# Each worker alone has room for more pages than both tenants may run.
+# Each worker's concurrency exceeds the combined limit of both tenants.
 workers = [app.worker(concurrency=16) for _ in range(2)]
 for worker in workers:
     threading.Thread(target=worker.run).start()

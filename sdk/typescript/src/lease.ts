@@ -420,7 +420,7 @@ export class ActiveLease implements Lease {
     );
     if (hasEnded) return;
     this.warn(
-      "the handler is stuck: it was told to stop, and its slot takes no other job until it " +
+      "the handler is stuck: it ignores the request to stop, and occupies its slot until it " +
         "returns; make it honor the abort signal, or restart the worker",
     );
   }

@@ -24,7 +24,7 @@ use crate::job::{Failure, Job, Outcome, RESULT_BYTES_MAX};
 /// Names the file to which a job writes its result.
 pub(super) const RESULT_VARIABLE: &str = "BOOMERANG_RESULT_FILE";
 const FILE_NAME: &str = "result.json";
-/// Room for the headers and padding of an archive with one file.
+/// Upper bound on the headers and padding of a tar archive with one file.
 const ARCHIVE_OVERHEAD_BYTES: usize = 32 << 10;
 /// How deeply a printed result may be nested. This bounds how often a byte is parsed.
 const DEPTH_MAX: usize = 256;

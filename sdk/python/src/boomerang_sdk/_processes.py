@@ -80,7 +80,7 @@ class ProcessGroup:
         self._lock = threading.Lock()
 
     def kill(self) -> str:
-        """Kills what is left of the group, and describes how the process ended."""
+        """Kills the remaining processes of the group, and describes how the process ended."""
         with self._lock:
             if self._watchdog.returncode is None:
                 self._watchdog.communicate()

@@ -68,7 +68,7 @@ class Upkeep:
                 self._wake()
 
     def run_due(self, has_ended: Callable[[], bool]) -> None:
-        """Does what is due, and waits until more is."""
+        """Enforces deadlines and starts due heartbeats, then waits for the next of either."""
         with self._state.lock:
             now = monotonic()
             next_due = now + _CHECK_INTERVAL if self._leases else math.inf

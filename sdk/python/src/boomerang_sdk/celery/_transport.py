@@ -446,7 +446,7 @@ class Transport(virtual.Transport):
         self.publisher.close()
 
     def finish(self) -> None:
-        """Sends what is left, and deregisters the listeners, which would be declared dead."""
+        """Flushes events and failures, and deregisters listeners so they are not marked dead."""
         self.events.flush()
         self.failure_records.flush()
         for channel in self.channels:
