@@ -173,6 +173,7 @@ pub async fn run(settings: RunSettings, progress: impl Fn(&str)) -> Result<Outco
         Ok(()) => progress(&format!("healed; workloads continue for {recovery_time:?}")),
         Err(error) => problems.push(format!("cannot heal the cluster: {error}")),
     }
+    let migrations = Box::pin(fault::rebalance::finish(&cluster)).await;
     tokio::time::sleep(recovery_time).await;
     workload.stop().await;
     progress("waiting for the remaining work to finish");
@@ -194,6 +195,7 @@ pub async fn run(settings: RunSettings, progress: impl Fn(&str)) -> Result<Outco
     problems.extend(missing_activity(&verdicts, skip_task_counts));
     let mut verdicts: Vec<Verdict> = verdicts.into_iter().map(with_flow_coverage).collect();
     verdicts.extend(soak.iter().flat_map(Soak::verdicts));
+    verdicts.extend(migrations);
     verdicts.push(nodes_verdict(problems));
     let meta = Meta { seed: Some(seed), settings };
     report::write(&out, &history, &verdicts, &meta)

@@ -175,6 +175,9 @@ type BulkChange struct {
 	Error string `json:"error,omitzero"`
 	// Number of items not changed because of a quota or a conflict.
 	Rejected int64 `json:"rejected"`
+	// An estimate of what found will reach. Unset until the items are counted, which happens
+	// alongside the change, and in a dry run.
+	Expected int64 `json:"expected,omitzero"`
 }
 
 // Where and how a task is delivered. Set either url or destination. A URL string is accepted in

@@ -153,7 +153,8 @@ mod tests {
     fn digests(hashes: &str, resume_from: &str) -> ReplicaDigests {
         let replica = |(hash, node_id): (u8, u64)| {
             let digest = Digest { applied: None, rows: 1, hash: [hash; 32] };
-            let found = RangeDigest { digest, bytes: 10, resume_from: resume_from.into() };
+            let found =
+                RangeDigest { digest, bytes: 10, resume_from: resume_from.into(), size_left: 0 };
             (
                 node_id,
                 node_id,

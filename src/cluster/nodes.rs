@@ -134,7 +134,7 @@ impl Nodes for NodesService {
         let request = request.into_inner();
         let range = DigestRange { from: request.from_key.to_vec(), bytes_max: request.bytes_max };
         let result = self.digests.digest(group_id(request.group)?, request.marker, range).await;
-        let RangeDigest { digest, bytes, resume_from } = result?;
+        let RangeDigest { digest, bytes, resume_from, size_left } = result?;
         let Digest { applied, rows, hash } = digest;
         let applied =
             applied.map(|applied| peer::LogId { term: applied.term, index: applied.index });
@@ -144,6 +144,7 @@ impl Nodes for NodesService {
             applied,
             bytes,
             resume_from: resume_from.into(),
+            size_left,
         }))
     }
 

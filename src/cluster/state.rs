@@ -98,6 +98,15 @@ struct ClusterInner {
     started: AtomicBool,
     avoids_leadership: AtomicBool,
     progress: watch::Sender<NodeProgress>,
+    migration_report: RwLock<MigrationReport>,
+}
+
+/// What the coordinator of a slot migration tells the operator.
+#[derive(Debug, Clone, Default)]
+pub struct MigrationReport {
+    pub rows_copied: u64,
+    /// Why the migration does not end. Empty if nothing is wrong.
+    pub problem: String,
 }
 
 impl Cluster {
@@ -133,12 +142,18 @@ impl Cluster {
             started: AtomicBool::new(false),
             avoids_leadership: AtomicBool::new(false),
             progress: watch::Sender::new(NodeProgress::default()),
+            migration_report: RwLock::default(),
         };
         Self { inner: Arc::new(Opaque::new(inner)) }
     }
 
     pub fn groups(&self) -> &Groups {
         &self.inner.groups
+    }
+
+    /// Empty unless this node coordinates a migration.
+    pub fn migration_report(&self) -> &RwLock<MigrationReport> {
+        &self.inner.migration_report
     }
 
     pub fn network(&self) -> &PeerNetwork {

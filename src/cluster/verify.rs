@@ -257,7 +257,8 @@ async fn fetch_digest(
         .map_err(|_| RequestError::failed("the returned digest has an invalid length"))?;
     let applied = response.applied.map(|id| Applied { term: id.term, index: id.index });
     let digest = Digest { applied, rows: response.rows, hash };
-    Ok(RangeDigest { digest, bytes: response.bytes, resume_from: response.resume_from.to_vec() })
+    let resume_from = response.resume_from.to_vec();
+    Ok(RangeDigest { digest, bytes: response.bytes, resume_from, size_left: response.size_left })
 }
 
 /// The due shards that this node leads, starting with the one that has waited longest. Shards are

@@ -18,7 +18,7 @@ use std::time::Duration;
 use boomerang_base::blocking;
 use boomerang_base::clock::Clock;
 use boomerang_base::flags::{defaults, millis, range};
-use boomerang_core::{ClientNumber, DeadLetterId, GroupId, InstantMs, NamespaceId, Owner};
+use boomerang_core::{ClientNumber, DeadLetterId, GroupId, InstantMs, NamespaceId, Owner, SlotSet};
 use boomerang_raft::Groups;
 use boomerang_schema::keys::Key;
 use boomerang_schema::rows::{AuditRow, DeadLetterRow, UsageRow};
@@ -247,9 +247,9 @@ impl DeadLetterExpiry {
         };
         let now_ms = deps.clock.now_ms();
         let group = self.group;
-        let range = table::DeadLetter::range(group).start_at(self.from.clone());
-        let oldest = blocking::in_place(|| range.first(&deps.store))?;
-        let age_ms = oldest.map_or(0, |(key, _)| now_ms.saturating_sub(key.id.died_ms));
+        let owned = deps.proposer.slots().owned(group)?;
+        let oldest_ms = blocking::in_place(|| oldest_ms(group, &deps.store, &self.from, &owned))?;
+        let age_ms = oldest_ms.map_or(0, |died_ms| now_ms.saturating_sub(died_ms));
         let percent = age_ms * 100 / retention_ms.max(1);
         deps.leader_state.in_any_term(group, |led| led.usage.dead_letters_age = percent);
         if percent >= NEARLY_FULL_PERCENT
@@ -404,6 +404,29 @@ struct Candidates {
     next: Option<Key>,
     /// There may be further candidates from `next` on.
     more: bool,
+}
+
+/// When the oldest dead letter of the `owned` slots died. During a slot migration, the shard also
+/// stores others. If too many of them come first, the result is a lower bound.
+fn oldest_ms(
+    group: GroupId,
+    store: &Store,
+    from: &Key,
+    owned: &SlotSet,
+) -> Result<Option<InstantMs>, StoreError> {
+    let mut oldest_ms = None;
+    let mut rows = 0;
+    let mut bytes = 0;
+    table::DeadLetter::range(group).start_at(from.clone()).visit_encoded(store, |key, value| {
+        rows += 1;
+        bytes += value.len();
+        if owned.contains(key.id.task.slot()) || rows == REMOVE_BATCH_MAX || bytes >= READ_BYTES_MAX
+        {
+            oldest_ms = Some(key.id.died_ms);
+        }
+        Ok(oldest_ms.is_none())
+    })?;
+    Ok(oldest_ms)
 }
 
 /// Finds dead letters created before `before_ms`, starting at `from`.
@@ -583,6 +606,18 @@ mod tests {
             let second = find(first.next.as_ref()).unwrap();
             assert_eq!((second.dead_letters, second.more), (vec![dead_letter(last)], false));
         }
+    }
+
+    #[test]
+    fn age_ignores_a_limited_number_of_dead_letters_in_other_slots() {
+        let store = MemoryDisk::default().open();
+        let oldest = |owned: &SlotSet| oldest_ms(GroupId(1), &store, &Key::first(), owned).unwrap();
+        put_dead_letter(&store, 5, 0, CopyState::None);
+        assert_eq!(oldest(&SlotSet::default()), None);
+        put_dead_letter(&store, 6, READ_BYTES_MAX, CopyState::None);
+        put_dead_letter(&store, 7, 0, CopyState::None);
+        assert_eq!(oldest(&SlotSet::default()), Some(6));
+        assert_eq!(oldest(&[Slot(0)].into_iter().collect()), Some(5));
     }
 
     #[test]

@@ -35,7 +35,7 @@ const RECORD_TIMEOUT: Duration = Duration::from_secs(1);
 const RECORD_RETRY_DELAY: Duration = Duration::from_millis(20);
 /// How long a slot migration waits for in-flight attempts. Only tasks in the migrating slots are
 /// delayed.
-const SLOT_DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
+const SLOT_DRAIN_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// How long to wait for the target to take over, which normally takes milliseconds. If the transfer
 /// fails, openraft stops appending and sending heartbeats for the rest of the term, and a normal
 /// election follows.

@@ -4,9 +4,10 @@
 //! `--etcd`, it sends snapshots to the empty nodes that join it.
 
 use std::path::PathBuf;
-use std::time::{Duration, Instant};
 
-use boomerang_backup::{Backup, Manifest, Repository, Rows, format_size, is_future_dated};
+use boomerang_backup::{
+    Backup, Manifest, Progress, Repository, Rows, format_size, is_future_dated,
+};
 use boomerang_base::clock::wall_ms;
 use boomerang_base::flags::{invalid_flag, range};
 use boomerang_cluster::identity;
@@ -30,8 +31,6 @@ use crate::bootstrap::CLUSTER_SECRET_BYTES;
 use crate::command::{CommandError, show, start_runtime};
 use crate::file_limits;
 use crate::settings::check_cluster_name;
-
-const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
 #[derive(Debug, clap::Args)]
 pub struct RestoreOptions {
@@ -125,17 +124,15 @@ fn import_rows(
     dir: &RestoreDir,
 ) -> Result<(), CommandError> {
     let mut chunks = backup.chunks();
-    let mut logged_at = Instant::now();
+    let progress = boomerang_cli::Progress::new("restoring");
     let mut next = runtime.block_on(chunks.next_chunk())?;
     while let Some(group) = next.as_ref().map(|(group, _)| *group) {
         let mut staging = Staging::start(store, group, dir.staging())?;
         while let Some((_, bytes)) = next.take_if(|(next_group, _)| *next_group == group) {
             let rows: Vec<(&[u8], &[u8])> = Rows(&bytes).collect();
             staging.add(rows.as_slice())?;
-            if logged_at.elapsed() >= PROGRESS_INTERVAL {
-                logged_at = Instant::now();
-                tracing::info!(progress = %chunks.progress(), "restoring");
-            }
+            let Progress { done, total, bytes } = chunks.progress();
+            progress.update(done, Some(total), format_size(bytes));
             next = runtime.block_on(chunks.next_chunk())?;
         }
         staging.finish()?.ingest()?;
@@ -233,7 +230,7 @@ fn next_steps(options: &RestoreOptions, backup: &Backup, identity: &Identity) ->
     format!(
         "\
 Restored {url}
-It was taken of cluster '{old_cluster}' at {taken} ({age}), and has {tasks} tasks.
+It was taken of cluster '{old_cluster}' at {taken} ({age}), and has {contents}.
 
 1. Make sure that no node of the old cluster is running.
 2. Start this node, with your usual other flags:
@@ -248,7 +245,7 @@ It was taken of cluster '{old_cluster}' at {taken} ({age}), and has {tasks} task
         url = backup.url(),
         old_cluster = summary.cluster,
         taken = format_instant(summary.taken_ms),
-        tasks = summary.tasks,
+        contents = summary.contents,
         dir = options.data_dir.display(),
     )
 }

@@ -154,7 +154,7 @@ impl BackupScheduler {
         if !is_leader {
             return Ok(None);
         }
-        let report = |progress: Progress| tracing::debug!(%progress, "backup in progress");
+        let report = |progress: Progress| tracing::debug!(?progress, "backup in progress");
         let backup =
             repository.create(self, Kind::Scheduled, &report, std::future::pending().boxed());
         let backup = Box::pin(backup).await?;
@@ -226,8 +226,7 @@ mod tests {
             cluster: cluster.into(),
             origin: origin.into(),
             secrets_key: String::new(),
-            tasks: 0,
-            dead_letters: 0,
+            contents: Default::default(),
             rows: 0,
             bytes: 0,
         };

@@ -49,6 +49,8 @@ pub struct RangeDigest {
     /// Where the next range starts. Empty at the end of the group. It depends only on the rows that
     /// were read, so replicas with equal digests agree on it.
     pub resume_from: Vec<u8>,
+    /// The [approximate size](Snapshot::approximate_size) of the later ranges.
+    pub size_left: u64,
 }
 
 /// Returns `None` if `is_cancelled` returns true before all rows of the range are hashed.
@@ -75,7 +77,12 @@ pub fn digest_range(
         let Some(last_key) = page.resume_after else { break Vec::new() };
         from = Key::from_stored(last_key).join(&[0]);
     };
-    Ok(Some(RangeDigest { bytes: digester.bytes, digest: digester.finish(), resume_from }))
+    let size_left = match resume_from.is_empty() {
+        true => 0,
+        false => snapshot.approximate_size(&Key::from_stored(resume_from.clone()), &until),
+    };
+    let bytes = digester.bytes;
+    Ok(Some(RangeDigest { digest: digester.finish(), bytes, resume_from, size_left }))
 }
 
 /// Builds a digest incrementally. Rows must be added in key order.

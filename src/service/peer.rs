@@ -35,7 +35,7 @@ use crate::problem::Problem;
 use crate::quotas::messages::{QuotaDemand, owner_from_proto};
 use crate::quotas::usage;
 use crate::routing::erased::Forwardable;
-use crate::routing::forward::{CallerRow, encode_problem};
+use crate::routing::forward::CallerRow;
 use crate::routing::leader::CALL_BYTES;
 use crate::routing::pages::read_local_part;
 use crate::scan::Part;
@@ -259,7 +259,9 @@ impl PeerHandler {
                     slots,
                 })
             }
-            (None, Err(problem)) => list_partial_response::Result::Problem(encode_problem(problem)),
+            (None, Err(problem)) => {
+                list_partial_response::Result::Rejection(peer::Rejection::rejecting(problem))
+            }
         })
     }
 
@@ -337,7 +339,7 @@ impl PeerHandler {
     pub async fn log(&self, request: peer::LogRequest) -> Result<peer::LogResponse, Status> {
         let result = match local::serve(&self.service, request).await {
             Ok(piece) => log_response::Result::Piece(piece),
-            Err(problem) => log_response::Result::Problem(encode_problem(problem)),
+            Err(problem) => log_response::Result::Rejection(peer::Rejection::rejecting(problem)),
         };
         Ok(peer::LogResponse { result: Some(result) })
     }
@@ -349,7 +351,7 @@ impl PeerHandler {
     ) -> Result<peer::BackupStepResponse, Status> {
         let result = self.service.backup.participant.serve(request).await;
         Ok(result.unwrap_or_else(|problem| peer::BackupStepResponse {
-            problem: encode_problem(problem),
+            rejection: Some(peer::Rejection::rejecting(problem)),
             ..Default::default()
         }))
     }

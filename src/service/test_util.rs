@@ -232,9 +232,13 @@ impl Requests for FakePeer {
 
     async fn list_partial(
         &self,
-        _: tonic::Request<peer::ListPartialRequest>,
+        request: tonic::Request<peer::ListPartialRequest>,
     ) -> Result<tonic::Response<peer::ListPartialResponse>, tonic::Status> {
-        Err(tonic::Status::unimplemented("not scripted"))
+        let Some(service) = self.service.clone() else {
+            return Err(tonic::Status::unimplemented("not scripted"));
+        };
+        let result = PeerHandler::new(service).list_partial(request.into_inner()).await?;
+        Ok(tonic::Response::new(peer::ListPartialResponse { result: Some(result) }))
     }
 
     async fn report(

@@ -50,6 +50,7 @@ impl Shard<'_, '_> {
             AdminAction::SetShardCount(shards, initial_shards) => {
                 self.set_shard_count(shards, initial_shards)?
             }
+            AdminAction::CancelRebalance => self.cancel_rebalance()?,
             AdminAction::PutQuota(owner, quota) => {
                 match quota.is_none() {
                     true => self.rows.delete(Key::quota(owner)),

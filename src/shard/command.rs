@@ -542,8 +542,8 @@ pub enum AdminAction {
     PutSealing(WrappedKey, Option<KeyFingerprint>),
     /// Switches the cluster to this storage format. Older releases cannot read it.
     Upgrade(Format),
-    /// Raises the target number of shards to the first value. The second is the cluster's initial
-    /// number of shards.
+    /// Raises the number of shards to the first value, and starts a rebalance. The second is the
+    /// cluster's initial number of shards.
     SetShardCount(u16, u16),
     /// Sets an owner's quota. An empty quota removes it.
     PutQuota(Owner, Quota),
@@ -555,6 +555,7 @@ pub enum AdminAction {
     PutCallbackAllow(NamespaceName, Vec<String>),
     /// Suspends (`true`) or resumes a namespace.
     Suspend(NamespaceName, bool),
+    CancelRebalance,
 }
 
 /// The authentication activity that a node has buffered since its last report, and the audit log

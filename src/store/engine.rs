@@ -155,6 +155,9 @@ pub trait PinnedRows {
 pub trait StateSnapshot: Send + Sync {
     /// See [`Snapshot::page`](crate::snapshot::Snapshot::page).
     fn page(&self, from: &Key, until: &Key, bytes_max: usize) -> Result<Page, StoreError>;
+
+    /// See [`Snapshot::approximate_size`](crate::snapshot::Snapshot::approximate_size).
+    fn approximate_size(&self, from: &Key, until: &Key) -> u64;
 }
 
 /// Rows staged for a group. They do not affect the state until [`StagedRows::ingest`], and dropping

@@ -293,6 +293,10 @@ impl StateSnapshot for MemorySnapshot {
         let rows: Vec<Row> = rows.map(row).collect();
         Page::read(&mut CopiedRows { rows: rows.into_iter(), current: None }, bytes_max)
     }
+
+    fn approximate_size(&self, from: &Key, until: &Key) -> u64 {
+        range(&self.0, from.as_ref(), Some(until.as_ref())).count() as u64
+    }
 }
 
 /// Iterates over a copy of the rows, so later writes are not visible.

@@ -683,6 +683,7 @@ type PageRequest = (Key, Key, usize, oneshot::Sender<Result<Page, StoreError>>);
 /// Tokio task: the caller of [`StateSnapshot::page`] polls it, so the read runs on that caller's
 /// thread.
 struct RocksSnapshot {
+    engine: Arc<RocksEngine>,
     requests: futures::channel::mpsc::UnboundedSender<PageRequest>,
     owner: Mutex<BoxFuture<'static, ()>>,
 }
@@ -690,15 +691,16 @@ struct RocksSnapshot {
 impl RocksSnapshot {
     fn new(engine: Arc<RocksEngine>) -> Self {
         let (requests, mut queue) = futures::channel::mpsc::unbounded::<PageRequest>();
+        let reader = engine.clone();
         let mut owner: BoxFuture<'static, ()> = Box::pin(async move {
-            let snapshot = engine.db.snapshot();
+            let snapshot = reader.db.snapshot();
             while let Some((from, until, bytes_max, result)) = queue.next().await {
-                let _ = result.send(read_page(&engine, &snapshot, from, &until, bytes_max));
+                let _ = result.send(read_page(&reader, &snapshot, from, &until, bytes_max));
             }
         });
         // The first poll takes the snapshot.
         let _ = owner.as_mut().now_or_never();
-        Self { requests, owner: Mutex::new(owner) }
+        Self { engine, requests, owner: Mutex::new(owner) }
     }
 }
 
@@ -709,6 +711,11 @@ impl StateSnapshot for RocksSnapshot {
         let _ = self.requests.unbounded_send((from.clone(), until.clone(), bytes_max, sender));
         let _ = owner.as_mut().now_or_never();
         result.try_recv().expect("one poll serves all queued requests")
+    }
+
+    fn approximate_size(&self, from: &Key, until: &Key) -> u64 {
+        let range = [rocksdb::Range::new(from.as_ref(), until.as_ref())];
+        self.engine.db.get_approximate_sizes_cf(&self.engine.family(), &range)[0]
     }
 }
 

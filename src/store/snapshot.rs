@@ -31,6 +31,12 @@ impl Snapshot {
     pub fn page(&self, from: &Key, until: &Key, bytes_max: usize) -> Result<Page, StoreError> {
         self.0.page(from, until, bytes_max)
     }
+
+    /// Estimates the work of reading `from..until`, to show progress. It is the size of that part
+    /// of the current SST files, so it omits large values and unflushed rows. May block on disk I/O.
+    pub fn approximate_size(&self, from: &Key, until: &Key) -> u64 {
+        if from < until { self.0.approximate_size(from, until) } else { 0 }
+    }
 }
 
 impl Rows for Snapshot {
@@ -106,6 +112,19 @@ mod tests {
         let value = || (0..500).map(|_| rand::random::<u8>()).collect();
         store.write_state(keys.map(|key| (key, Write::Put(value())))).unwrap();
         store.flush_state(true).unwrap();
+    }
+
+    #[test]
+    fn approximate_size_is_proportional_to_the_rows() {
+        let temp = tempfile::tempdir().unwrap();
+        for store in [Store::open(temp.path()).unwrap(), MemoryDisk::default().open()] {
+            fill(&store);
+            let (first, end) = Key::group_range(GroupId(1));
+            let size = |from: &Key| store.snapshot().approximate_size(from, &end);
+            let percent = size(&key(1, 1_500)) * 100 / size(&first);
+            assert!((15..35).contains(&percent), "{percent}");
+            assert_eq!(size(&key(2, 0)), 0);
+        }
     }
 
     #[test]

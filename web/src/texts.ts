@@ -236,6 +236,7 @@ export const t = {
   cluster: {
     allReplicasAgree: "All replicas agree.",
     behind: (entries: string) => `${entries} behind`,
+    cancelRebalance: "Cancel rebalance",
     clockOffset: "Clock offset",
     corruption: "Corruption",
     digest: (rows: number, digest: unknown) => `${plural(rows, "row")}, digest ${digest}`,
@@ -259,6 +260,7 @@ export const t = {
     nodes: "Nodes",
     notVerified: (shard: string) => `The replicas of shard ${shard} differ or could not be compared.`,
     rebalance: "Rebalance",
+    rebalanceCancelled: "The rebalance was cancelled. Rebalance again to continue it.",
     rebalanceStarted: "Rebalancing has started.",
     replicas: "Replicas",
     replicasToMove: (count: number) => `${count} to move`,
@@ -267,6 +269,7 @@ export const t = {
     shardsHint:
       "Tasks migrate to the new shards while the cluster stays online. The number of shards cannot be reduced later.",
     shardsLed: "Shards led",
+    slotsMoved: "Slots moved",
     stall: "Stall",
     stuck: "stuck",
     summary: (name: string, placement: string, format: number) =>

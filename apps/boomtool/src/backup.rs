@@ -1,28 +1,24 @@
 //! `boomtool backup`: creates, lists and verifies backups.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use boomerang_backup::{
-    Backup, BackupError, Entry, Kind, Progress, Repository, Source, SourceError, State, Summary,
-    format_size,
+    Backup, BackupError, Entry, Kind, Repository, Source, SourceError, State, Summary, format_size,
 };
+use boomerang_cli::Progress;
 use boomerang_client::{Client, ClientError, Options};
 use boomerang_core::Invalid;
-use boomerang_core::locks::Mutex;
 use boomerang_core::time_format::format_instant;
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::{BackupRequest, BackupResponse};
 use futures::future::BoxFuture;
-use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::{Value, json};
 
 use super::args::backup::{BackupCommand, BackupUrl};
-use super::display::non_empty;
-use super::output::{merged, note, progress};
+use super::display::{non_empty, row};
+use super::output::{merged, note};
 use super::{Context, ToolError, interrupted};
 
-/// Interval between progress lines when stderr is not a terminal.
-const PROGRESS_LINE_INTERVAL: Duration = Duration::from_secs(5);
 /// Lower bound for `--request-timeout`, because a snapshot involves every shard.
 const REQUEST_TIMEOUT_MIN: Duration = Duration::from_secs(60);
 
@@ -94,31 +90,10 @@ fn source_error(error: ClientError) -> SourceError {
     }
 }
 
-/// Shows progress on stderr: a spinner on a terminal, and otherwise a line now and then.
-struct ProgressReporter {
-    action: &'static str,
-    spinner: ProgressBar,
-    printed_at: Mutex<Instant>,
-}
-
-impl ProgressReporter {
-    fn new(action: &'static str) -> Self {
-        let spinner = progress(action, None);
-        let style = ProgressStyle::with_template("{msg} {spinner} {elapsed}");
-        spinner.set_style(style.expect("the progress template is valid"));
-        Self { action, spinner, printed_at: Mutex::new(Instant::now()) }
-    }
-
-    fn report(&self, progress: Progress) {
-        let text = format!("{}: {progress}", self.action);
-        let mut printed_at = self.printed_at.lock();
-        if !self.spinner.is_hidden() {
-            self.spinner.set_message(text);
-        } else if printed_at.elapsed() >= PROGRESS_LINE_INTERVAL {
-            *printed_at = Instant::now();
-            note(&text);
-        }
-    }
+/// Shows a backup's progress until the returned function is dropped.
+fn reporter(action: &str) -> impl Fn(boomerang_backup::Progress) + Sync + use<> {
+    let line = Progress::new(action);
+    move |backup| line.update(backup.done, Some(backup.total), format_size(backup.bytes))
 }
 
 async fn create(
@@ -127,11 +102,10 @@ async fn create(
     context: &Context,
 ) -> Result<(), ToolError> {
     let node = SnapshotNode::connect(context).await?;
-    let reporter = ProgressReporter::new("backing up");
-    let report = |progress: Progress| reporter.report(progress);
+    let report = reporter("backing up");
     let creating = repository.create(&node, Kind::Manual, &report, Box::pin(interrupted()));
     let created = Box::pin(creating).await;
-    reporter.spinner.finish_and_clear();
+    drop(report);
     node.0.disconnect();
     let backup = created?;
     print_backup(&backup, "created", context)?;
@@ -154,10 +128,9 @@ async fn create(
 async fn verify(repository: &Repository, context: &Context) -> Result<(), ToolError> {
     let backup = repository.find().await?;
     warn_of_future_backups(repository).await;
-    let reporter = ProgressReporter::new("verifying");
-    let report = |progress: Progress| reporter.report(progress);
+    let report = reporter("verifying");
     let verified = backup.verify(&report).await;
-    reporter.spinner.finish_and_clear();
+    drop(report);
     verified?;
     print_backup(&backup, "verified", context)
 }
@@ -172,27 +145,27 @@ fn print_backup(backup: &Backup, result: &str, context: &Context) -> Result<(), 
         ));
     }
     context.output.line(
-        || format!("{url}  {result}  {} tasks  {}", summary.tasks, format_size(summary.bytes)),
+        || format!("{url}  {result}  {}  {}", summary.contents, format_size(summary.bytes)),
         || merged(summary_object(&summary), json!({ "url": url, "result": result })),
     )
 }
 
 fn summary_object(summary: &Summary) -> Value {
-    json!({
+    let object = json!({
         "taken": format_instant(summary.taken_ms),
         "cluster": summary.cluster,
         "origin": summary.origin,
         "secrets_key": non_empty(&summary.secrets_key),
-        "tasks": summary.tasks,
-        "dead_letters": summary.dead_letters,
         "rows": summary.rows,
         "bytes": summary.bytes,
-    })
+    });
+    json!(merged(summary.contents, object))
 }
 
 async fn list(repository: &Repository, context: &Context) -> Result<(), ToolError> {
     let entries = repository.list().await?;
-    let header = ["STATE", "CLUSTER", "ORIGIN", "TASKS", "SIZE", "URL"];
+    let header =
+        ["STATE", "CLUSTER", "ORIGIN", "TASKS", "JOBS", "SCHEDULES", "RUNS", "SIZE", "URL"];
     context.output.page(
         &header,
         true,
@@ -223,16 +196,19 @@ fn state_name(state: &State) -> &'static str {
 }
 
 fn entry_row(entry: &Entry) -> Vec<String> {
-    let [cluster, origin, tasks, size] = match &entry.state {
-        State::Complete(summary) => [
-            summary.cluster.clone(),
-            summary.origin.clone(),
-            summary.tasks.to_string(),
-            format_size(summary.bytes),
+    let details = match &entry.state {
+        State::Complete(Summary { cluster, origin, contents, bytes, .. }) => row![
+            cluster,
+            origin,
+            contents.tasks,
+            contents.jobs,
+            contents.schedules,
+            contents.runs,
+            format_size(*bytes),
         ],
-        State::Incomplete | State::Unreadable(_) => ["-"; 4].map(str::to_owned),
+        State::Incomplete | State::Unreadable(_) => vec!["-".to_owned(); 7],
     };
-    vec![state_name(&entry.state).to_owned(), cluster, origin, tasks, size, entry.url.clone()]
+    [row![state_name(&entry.state)], details, row![entry.url]].concat()
 }
 
 fn entry_object(entry: &Entry) -> Value {
@@ -264,7 +240,7 @@ mod tests {
         let mut response = BackupResponse::default();
         match step {
             Step::Begin(_) => {
-                let shard = |group| BackupShard { group, tasks: 1, dead_letters: 0 };
+                let shard = |group| BackupShard { group, tasks: 1, runs: 2, ..Default::default() };
                 response.snapshot = Some(BackupSnapshot {
                     taken_ms: 1_896_076_800_000,
                     cluster: "prod".into(),
@@ -276,7 +252,12 @@ mod tests {
             }
             Step::Read(_) => {
                 let row: Vec<u8> = vec![0, 0, 0, 1, b'k', 0, 0, 0, 1, b'v'];
-                response.page = Some(BackupPage { rows: row.into(), ..Default::default() });
+                response.page = Some(BackupPage {
+                    rows: row.into(),
+                    jobs: 3,
+                    schedules: 4,
+                    ..Default::default()
+                });
             }
             Step::End(_) => {}
         }

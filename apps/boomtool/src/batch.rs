@@ -18,9 +18,10 @@ use super::args::item::DueArgs;
 use super::args::parse_choice;
 use super::args::task::TaskSpec;
 use super::bulk::error_fields;
-use super::output::{merged, note, progress};
+use super::output::{merged, note};
 use super::task::task_created_text;
 use super::{Context, ToolError};
+use boomerang_cli::Progress;
 use boomerang_client::api::{
     Backoff, Json, MissedPolicy, NewTask, OnConflict, Payload, Span, Timestamp,
 };
@@ -193,7 +194,8 @@ pub(super) async fn run(
 ) -> Result<(), ToolError> {
     let tasks = read(BufReader::new(context.open_input(path)?), path, defaults, content_type)?;
     let total = tasks.len();
-    let bar = progress("creating", Some(total as u64));
+    let progress = Progress::new("creating");
+    let mut sent_count = 0;
     let send = async |batch: Vec<(usize, NewTask)>| {
         let (numbers, tasks): (Vec<_>, Vec<_>) = batch.into_iter().unzip();
         client.create_tasks(tasks).await.map(|results| numbers.into_iter().zip(results))
@@ -214,11 +216,12 @@ pub(super) async fn run(
                 }
             };
             let object = merged(fields, json!({ "line": number }));
-            bar.suspend(|| context.output.print(format!("line {number}  {text}"), object))?;
-            bar.inc(1);
+            progress.suspend(|| context.output.print(format!("line {number}  {text}"), object))?;
+            sent_count += 1;
+            progress.count(sent_count, Some(total as u64), "tasks");
         }
     }
-    bar.finish_and_clear();
+    drop(progress);
     note(&format!("{} of {total} tasks created", total - failed_count));
     for line in first_error_by_code.values().flat_map(ToolError::explanation) {
         note(&line);

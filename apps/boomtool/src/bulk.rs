@@ -6,20 +6,20 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures::{StreamExt, stream};
-use indicatif::ProgressBar;
 use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::args::item::BulkArgs;
 use super::display::{optional, printable, with_due};
-use super::output::{merged, note, progress};
+use super::output::{merged, note};
 use super::watch::with_retries;
 use super::{Context, ToolError, interrupted};
+use boomerang_cli::Progress;
 use boomerang_client::api::{BulkChange, Rescheduled};
 use boomerang_client::{Client, ClientError, Code};
-use boomerang_wire::proto::StartBulkChangeRequest;
 use boomerang_wire::proto::bulk_change::Action;
 use boomerang_wire::proto::start_bulk_change_request::Filter;
+use boomerang_wire::proto::{ListJobsRequest, StartBulkChangeRequest};
 
 /// Maximum number of concurrent requests.
 const IN_FLIGHT_MAX: usize = 64;
@@ -169,6 +169,7 @@ pub(super) async fn change_matching(
         let warning = format!("all {noun}{scope} will be {verb}; this cannot be undone");
         context.confirm("a change by filter", &warning)?;
     }
+    let queue_size = queue_size(client, action, &filter).await;
     let request = StartBulkChangeRequest {
         action: action.into(),
         filter: Some(filter),
@@ -178,12 +179,14 @@ pub(super) async fn change_matching(
     };
     let started = client.start_bulk_change(request).await?;
     let id = started.id.clone();
-    let bar = progress("found", None);
+    let progress = Progress::new(if args.dry_run { "counting" } else { "changing" });
+    let report =
+        |change: &BulkChange| progress.count(change.found, change.expected.or(queue_size), noun);
     let finished = tokio::select! {
-        change = Box::pin(wait(client, started, &bar)) => Some(change),
+        change = Box::pin(wait(client, started, &progress, report)) => Some(change),
         () = interrupted() => None,
     };
-    bar.finish_and_clear();
+    drop(progress);
     let change = match finished {
         Some(change) => {
             change.inspect_err(|_| note(&format!("bulk change {id} continues in the cluster")))?
@@ -200,11 +203,23 @@ pub(super) async fn change_matching(
     Err(ToolError::Failed(problem))
 }
 
+/// The number of unfinished jobs, if those of a whole queue are cancelled. It is known at once.
+async fn queue_size(client: &Client, action: Action, filter: &Filter) -> Option<u64> {
+    let (Action::Cancel, Filter::Jobs(filter)) = (action, filter) else { return None };
+    let whole_queue = ListJobsRequest { queue: filter.queue.clone(), ..Default::default() };
+    if filter.queue.is_empty() || *filter != whole_queue {
+        return None;
+    }
+    let counts = client.get_queue(&filter.queue).await.ok()?.counts;
+    Some(counts.pending + counts.running)
+}
+
 /// Polls a bulk change until it is no longer running.
 async fn wait(
     client: &Client,
     mut change: BulkChange,
-    bar: &ProgressBar,
+    progress: &Progress,
+    report: impl Fn(&BulkChange),
 ) -> Result<BulkChange, ClientError> {
     while change.state == "running" {
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -213,9 +228,9 @@ async fn wait(
             && latest.state == "running"
             && latest.error != change.error
         {
-            bar.suspend(|| note(&format!("waiting: {error}")));
+            progress.suspend(|| note(&format!("waiting: {error}")));
         }
-        bar.set_position(latest.found);
+        report(&latest);
         change = latest;
     }
     Ok(change)

@@ -10,8 +10,9 @@ use super::args::client::{
     AuditArgs, ClientAdd, ClientCommand, NamespaceCommand, RemovedTasksArg, WorkKind,
 };
 use super::display::{due_text, join, non_empty, retry_text, row};
-use super::output::{merged, note, progress};
+use super::output::{merged, note};
 use super::{Context, ToolError};
+use boomerang_cli::Progress;
 use boomerang_client::Code;
 use boomerang_client::api::{Span, Timestamp};
 use boomerang_core::{ClientNumber, Invalid};
@@ -94,7 +95,7 @@ async fn remove(
     };
     let request =
         proto::ClientDeregistrationRequest { client_id: name.clone(), tasks: tasks.into() };
-    let bar = progress("cancelling", None);
+    let progress = Progress::new("cancelling");
     let mut count = 0;
     // One request cancels only some of the tasks, so repeat it while there are more.
     let removed = loop {
@@ -107,12 +108,12 @@ async fn remove(
             removed => removed?,
         };
         count += removed.tasks;
-        bar.set_position(count);
+        progress.count(count, None, "tasks");
         if tasks != Tasks::Cancel || !removed.more {
             break removed;
         }
     };
-    bar.finish_and_clear();
+    drop(progress);
     let number = ClientNumber(removed.client_number).to_string();
     let at_least = if removed.more { "at least " } else { "" };
     let text = match tasks {

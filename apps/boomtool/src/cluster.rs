@@ -2,20 +2,23 @@
 
 use std::time::Duration;
 
+use indicatif::HumanCount;
 use serde_json::json;
 
 use super::args::cluster::{ClusterCommand, MoveArgs, SkipEntryArgs};
-use super::display::{due_text, optional, row};
-use super::output::note;
+use super::display::{due_text, optional, printable, row};
+use super::output::{merged, note};
 use super::{Context, ToolError, interrupted};
+use boomerang_cli::Progress;
 use boomerang_client::{Client, ClientError};
 use boomerang_core::GroupId;
 use boomerang_model as model;
 use boomerang_wire::proto::cluster_nodes::Placement;
 use boomerang_wire::proto::raft_group::State;
+use boomerang_wire::proto::rebalance_status::State as RebalanceState;
 use boomerang_wire::proto::{
-    ClockRepair, ClusterNode, ClusterReplica, RaftGroup, ReplicaComparison, ReplicaDigest,
-    SkipEntry,
+    ClockRepair, ClusterNode, ClusterReplica, RaftGroup, RebalanceStatus, ReplicaComparison,
+    ReplicaDigest, SkipEntry,
 };
 
 // The two results of `verdict_text` that mean that the replicas could be compared.
@@ -43,7 +46,7 @@ pub(super) async fn run(command: ClusterCommand, context: &Context) -> Result<()
             transfer_leaders(&client, node, no_wait, context).await
         }
         ClusterCommand::Compact { node } => compact(&client, node, context).await,
-        ClusterCommand::Rebalance { shards, no_wait } => {
+        ClusterCommand::Rebalance { shards, no_wait, cancel: _ } => {
             rebalance(&client, shards, no_wait, context).await
         }
         ClusterCommand::Upgrade { dry_run, lost } => upgrade(&client, dry_run, lost, context).await,
@@ -234,44 +237,66 @@ fn pluralize(count: u64, noun: &str) -> String {
     if count == 1 { format!("1 {noun}") } else { format!("{count} {noun}s") }
 }
 
-/// Compares a group's ranges until one is not equal. Returns the last result, with the rows of all.
-async fn verify_ranges(client: &Client, group: u32) -> Result<ReplicaComparison, ClientError> {
+/// Compares the range after `previous`. The result counts the rows of both.
+async fn verify_next_range(
+    client: &Client,
+    previous: &ReplicaComparison,
+) -> Result<ReplicaComparison, ClientError> {
     const RETRIES_MAX: u32 = 10;
-    let bar = super::output::progress("rows compared", None);
-    let mut cursor = String::new();
-    let mut retries = 0;
-    loop {
-        let mut verdict = client.verify_group(group, &cursor).await?;
-        let result = verdict_text(&verdict);
-        // A leader change must not waste the ranges that were equal.
-        if result != EQUAL && result != DIFFERENT && !cursor.is_empty() && retries < RETRIES_MAX {
-            retries += 1;
-            tokio::time::sleep(POLL_INTERVAL).await;
-        } else if verdict.next.is_empty() {
-            verdict.replicas.iter_mut().for_each(|replica| replica.rows += bar.position());
-            bar.finish_and_clear();
-            return Ok(verdict);
-        } else {
-            bar.inc(verdict.replicas.first().map_or(0, |replica| replica.rows));
-            cursor = verdict.next;
-            retries = 0;
+    let mut verdict = client.verify_group(previous.group, &previous.next).await?;
+    // A leader change must not waste the ranges that were equal.
+    for _ in 0..RETRIES_MAX {
+        if [EQUAL, DIFFERENT].contains(&verdict_text(&verdict).as_str()) {
+            break;
         }
+        tokio::time::sleep(POLL_INTERVAL).await;
+        verdict = client.verify_group(previous.group, &previous.next).await?;
     }
+    verdict.replicas.iter_mut().for_each(|replica| replica.rows += compared_rows(previous));
+    Ok(verdict)
+}
+
+fn compared_rows(verdict: &ReplicaComparison) -> u64 {
+    verdict.replicas.first().map_or(0, |replica| replica.rows)
+}
+
+/// Compares each group's ranges until one is not equal, and returns its last result.
+async fn verify_groups(
+    client: &Client,
+    groups: &[RaftGroup],
+) -> Result<Vec<ReplicaComparison>, ClientError> {
+    let progress = Progress::new("verifying");
+    // Start every group, because its first range tells how much follows.
+    let mut verdicts = Vec::new();
+    for group in groups {
+        progress.count(verdicts.len() as u64, None, "shards started");
+        verdicts.push(client.verify_group(group.group, "").await?);
+    }
+    let size_left = |verdicts: &[ReplicaComparison]| -> u64 {
+        let unfinished = verdicts.iter().filter(|verdict| !verdict.next.is_empty());
+        unfinished.map(|verdict| verdict.size_left).sum()
+    };
+    let total = size_left(&verdicts);
+    while let Some(verdict) = verdicts.iter_mut().find(|verdict| !verdict.next.is_empty()) {
+        *verdict = verify_next_range(client, verdict).await?;
+        let rows = HumanCount(verdicts.iter().map(compared_rows).sum());
+        let done = total.saturating_sub(size_left(&verdicts));
+        progress.update(done, Some(total), format_args!("{rows} rows"));
+    }
+    Ok(verdicts)
 }
 
 async fn verify(client: &Client, context: &Context) -> Result<(), ToolError> {
     let groups = client.cluster_groups().await?.groups;
     let mut different_shards = 0;
     let mut uncompared_shards = 0;
-    for group in &groups {
-        let verdict = verify_ranges(client, group.group).await?;
+    for verdict in verify_groups(client, &groups).await? {
         let result = verdict_text(&verdict);
         different_shards += u32::from(result == DIFFERENT);
         uncompared_shards += u32::from(result != EQUAL && result != DIFFERENT);
-        let shard = shard_name(group.group);
-        let rows = verdict.replicas.first().map_or(0, |replica| replica.rows);
+        let shard = shard_name(verdict.group);
         let replicas = pluralize(verdict.replicas.len() as u64, "replica");
-        let rows = pluralize(rows, "row");
+        let rows = pluralize(compared_rows(&verdict), "row");
         context.output.line(
             || format!("shard {shard}  {replicas}  {rows}  {result}"),
             || model::ReplicaComparison::from(verdict.clone()),
@@ -302,7 +327,7 @@ async fn move_replica(client: &Client, args: MoveArgs, context: &Context) -> Res
     if no_wait {
         return print_result("decided");
     }
-    poll_until_done(context, async || {
+    poll_until_done("moving", async || {
         let groups = client.cluster_groups().await?.groups;
         let group = groups.into_iter().find(|group| shard_number(group) == Some(shard.into()));
         // Check the replicas as well as the state: the responding node may not have seen the new
@@ -315,7 +340,8 @@ async fn move_replica(client: &Client, args: MoveArgs, context: &Context) -> Res
                 && group.replicas.iter().any(is_new_voter)
                 && group.replicas.iter().all(|replica| replica.node_id != from)
         };
-        Ok(group.filter(|group| !is_moved(group)).map(|group| group_row(&group).join("  ")))
+        let group = group.filter(|group| !is_moved(group));
+        Ok(group.map(|group| Remaining { work: None, detail: group_row(&group).join("  ") }))
     })
     .await?;
     print_result("moved")
@@ -341,10 +367,20 @@ async fn upgrade(
 }
 
 async fn repair_clock(client: &Client, dry_run: bool, context: &Context) -> Result<(), ToolError> {
-    for group in client.cluster_groups().await?.groups {
-        let ClockRepair { ahead_ms, repaired, possibly_in_flight, .. } =
-            client.repair_clock(group.group, dry_run).await?;
+    let groups = client.cluster_groups().await?.groups;
+    let total = groups.len() as u64;
+    let progress = boomerang_cli::Progress::new("repairing");
+    for (done, group) in (0..).zip(groups) {
         let shard = shard_name(group.group);
+        let mut report = ClockRepair::default();
+        for batch in 1_u64.. {
+            progress.update(done, Some(total), format_args!("shard {shard}, batch {batch}"));
+            report = client.repair_clock(group.group, dry_run, &report.next).await?;
+            if report.next.is_empty() {
+                break;
+            }
+        }
+        let ClockRepair { ahead_ms, repaired, possibly_in_flight, .. } = report;
         let ahead = format!("{}.{:03} s ahead", ahead_ms / 1000, ahead_ms % 1000);
         let result = match (repaired, possibly_in_flight) {
             (false, _) => ahead,
@@ -354,18 +390,16 @@ async fn repair_clock(client: &Client, dry_run: bool, context: &Context) -> Resu
                  again"
             ),
         };
-        context.output.line(
-            || format!("shard {shard}  {result}"),
-            || {
-                json!({
-                    "shard": shard_number(&group),
-                    "group": group.group,
-                    "ahead_ms": ahead_ms,
-                    "repaired": repaired,
-                    "possibly_in_flight": possibly_in_flight,
-                })
-            },
-        )?;
+        let object = || {
+            json!({
+                "shard": shard_number(&group),
+                "group": group.group,
+                "ahead_ms": ahead_ms,
+                "repaired": repaired,
+                "possibly_in_flight": possibly_in_flight,
+            })
+        };
+        progress.suspend(|| context.output.line(|| format!("shard {shard}  {result}"), object))?;
     }
     Ok(())
 }
@@ -413,14 +447,15 @@ async fn drain(
     if no_wait {
         return print_node_result(context, node, "draining");
     }
-    poll_until_done(context, async || {
+    poll_until_done("draining", async || {
         let nodes = client.cluster_nodes().await?.nodes;
         let remaining = nodes
             .into_iter()
             .find(|candidate| candidate.node_id == node)
             .map_or(0, |candidate| candidate.replicas);
         let replicas = pluralize(remaining.into(), "replica");
-        Ok((remaining > 0).then(|| format!("node {node} still hosts {replicas}")))
+        let detail = format!("node {node} still hosts {replicas}");
+        Ok((remaining > 0).then(|| Remaining::of(remaining.into(), detail)))
     })
     .await?;
     print_node_result(context, node, "drained")
@@ -459,14 +494,17 @@ async fn transfer_leaders(
     if no_wait {
         return print_node_result(context, node, "transferring leadership");
     }
-    poll_until_done(context, async || {
+    poll_until_done("transferring leadership", async || {
         let nodes = client.cluster_nodes().await?.nodes;
         Ok(match nodes.into_iter().find(|status| status.node_id == node && status.reachable) {
-            None => Some(format!("node {node} is unreachable")),
+            None => Some(Remaining { work: None, detail: format!("node {node} is unreachable") }),
             Some(status) if status.leaders == 0 => None,
             Some(status) => {
                 let shards = pluralize(status.leaders.into(), "shard");
-                Some(format!("node {node} still leads {shards}"))
+                Some(Remaining::of(
+                    status.leaders.into(),
+                    format!("node {node} still leads {shards}"),
+                ))
             }
         })
     })
@@ -490,14 +528,13 @@ async fn compact(client: &Client, node: Option<u64>, context: &Context) -> Resul
             failures.push(format!("cannot compact node {node}: {error}"));
             continue;
         }
-        poll_until_done(context, async || {
+        poll_until_done("compacting", async || {
             let progress = client.compact_node(node, false).await?;
             let total_mib = progress.bytes_before >> 20;
             // The count includes preallocated space.
             let written_mib = (progress.written_bytes >> 20).min(total_mib);
-            Ok(progress.running.then(|| {
-                format!("node {node} is compacting {total_mib} MiB; {written_mib} MiB written")
-            }))
+            let detail = format!("node {node} has written {written_mib} of up to {total_mib} MiB");
+            Ok(progress.running.then(|| Remaining::of(total_mib - written_mib, detail)))
         })
         .await?;
         let result = client.compact_node(node, false).await?;
@@ -522,45 +559,88 @@ async fn compact(client: &Client, node: Option<u64>, context: &Context) -> Resul
     if failures.is_empty() { Ok(()) } else { Err(ToolError::Failed(failures.join("\n"))) }
 }
 
+/// Without `shards`, cancels the rebalance.
 async fn rebalance(
     client: &Client,
-    shards: u16,
+    shards: Option<u16>,
     no_wait: bool,
     context: &Context,
 ) -> Result<(), ToolError> {
-    client.rebalance(shards).await?;
-    if !no_wait {
-        poll_until_done(context, async || {
-            let slots = client.slots().await?;
-            Ok(slots.next_move(shards).map(|next| format!("migrating slots to shard {}", next.to)))
-        })
-        .await?;
+    match shards {
+        Some(shards) => client.rebalance(shards).await?,
+        None => client.cancel_rebalance().await?,
     }
-    let result = if no_wait { "slots are moving" } else { "slots are spread evenly" };
+    if !no_wait {
+        let action = if shards.is_some() { "rebalancing" } else { "cancelling" };
+        poll_until_done(action, async || Ok(remaining_slots(&client.rebalance_status().await?)))
+            .await?;
+    }
+    let status = super::watch::with_retries(|| client.rebalance_status()).await?;
+    let result = match status.state() {
+        RebalanceState::Balanced => "slots are spread evenly",
+        RebalanceState::Moving => "slots are moving",
+        RebalanceState::Cancelling => "cancelling",
+        RebalanceState::Cancelled => "cancelled before the slots were spread evenly",
+    };
     context.output.line(
-        || format!("{shards} shards  {result}"),
-        || json!({ "shards": shards, "result": result }),
-    )
+        || format!("{} shards  {result}", status.shards),
+        || merged(model::RebalanceStatus::from(status.clone()), json!({ "result": result })),
+    )?;
+    match (shards, status.state()) {
+        (Some(_), RebalanceState::Cancelled) => {
+            Err(ToolError::Failed("the rebalance was cancelled; repeat it to continue".into()))
+        }
+        _ => Ok(()),
+    }
 }
 
-/// Calls `poll` repeatedly until it returns `None`. While the operation is in progress, `poll`
-/// returns a progress message, which is printed whenever it changes.
+fn remaining_slots(status: &RebalanceStatus) -> Option<Remaining> {
+    let RebalanceStatus { slots_left, rows_copied, problem, .. } = status;
+    let mut remaining = match status.state() {
+        RebalanceState::Balanced | RebalanceState::Cancelled => return None,
+        RebalanceState::Cancelling => {
+            Remaining { work: None, detail: "ending the last migration".into() }
+        }
+        RebalanceState::Moving => {
+            let rows = HumanCount(*rows_copied);
+            let detail = format!("{slots_left} slots to move, {rows} rows in the current copy");
+            Remaining::of((*slots_left).into(), detail)
+        }
+    };
+    if !problem.is_empty() {
+        remaining.detail = format!("waiting: {}", printable(problem));
+    }
+    Some(remaining)
+}
+
+/// What an operation in the cluster has yet to do.
+struct Remaining {
+    /// In any unit. The share that is done refers to the largest value that the command has seen.
+    work: Option<u64>,
+    detail: String,
+}
+
+impl Remaining {
+    fn of(work: u64, detail: String) -> Self {
+        Self { work: Some(work), detail }
+    }
+}
+
+/// Calls `poll` repeatedly until it returns `None`, and shows the progress meanwhile.
 async fn poll_until_done(
-    context: &Context,
-    poll: impl AsyncFn() -> Result<Option<String>, ClientError>,
+    action: &str,
+    poll: impl AsyncFn() -> Result<Option<Remaining>, ClientError>,
 ) -> Result<(), ToolError> {
-    let mut last_progress = String::new();
+    let progress = Progress::new(action);
+    let mut total = 0;
     let polling = async {
         loop {
             match poll().await {
                 Ok(None) => return Ok(()),
-                Ok(Some(progress)) if progress != last_progress => {
-                    if !context.output.json {
-                        note(&progress);
-                    }
-                    last_progress = progress;
+                Ok(Some(Remaining { work, detail })) => {
+                    total = total.max(work.unwrap_or(0));
+                    progress.update(total - work.unwrap_or(total), work.map(|_| total), detail);
                 }
-                Ok(Some(_)) => {}
                 // The connected node may be restarting.
                 Err(error) if super::watch::should_retry(&error) => {}
                 Err(error) => return Err(ToolError::from(error)),
@@ -667,6 +747,7 @@ mod tests {
         let fake = FakeNode::start().await;
         let address = fake.address();
         let polls = AtomicU32::new(0);
+        let status_polls = AtomicU32::new(0);
         fake.serve(move |request| {
             if let Payload::UpgradeClusterRequest(proto::UpgradeClusterRequest {
                 dry_run, ..
@@ -731,6 +812,7 @@ mod tests {
                         replicas,
                         failed: String::new(),
                         next: next.into(),
+                        size_left: 0,
                     })))
                 }
                 Action::Drain(args) if args.node_id == 2 => response(None),
@@ -755,18 +837,29 @@ mod tests {
                 Action::Rebalance(_) => {
                     rejection("shards: the cluster has 2, and the count cannot be reduced")
                 }
+                Action::CancelRebalance(_) => response(None),
+                Action::RebalanceStatus(_) => {
+                    let states = [RebalanceState::Moving, RebalanceState::Cancelled];
+                    let state =
+                        states[status_polls.fetch_add(1, Ordering::Relaxed).min(1) as usize];
+                    let status =
+                        RebalanceStatus { state: state.into(), shards: 3, ..Default::default() };
+                    response(Some(Body::RebalanceStatus(status)))
+                }
                 Action::Settings(_) => rejection("unexpected settings request"),
                 Action::ResumeDelivery(_) | Action::CountOverdue(_) | Action::SkipEntry(_) => {
                     rejection("unexpected request")
                 }
                 Action::RepairClock(args) => {
-                    let repaired = !args.dry_run;
+                    let repaired = args.cursor == "second";
+                    let next = if repaired || args.dry_run { "" } else { "second" };
                     let possibly_in_flight = if repaired { 3 } else { 0 };
                     response(Some(Body::ClockRepair(ClockRepair {
                         group: args.group,
                         ahead_ms: 3_600_050,
                         repaired,
                         possibly_in_flight,
+                        next: next.into(),
                     })))
                 }
                 Action::Move(args) => {
@@ -831,6 +924,10 @@ mod tests {
         let error = run("forget 2").await.1.unwrap_err();
         assert!(error.to_string().contains("node 2 is still running; stop it first"), "{error}");
         assert_eq!(run("rebalance --shards 3 --no-wait").await.0, "3 shards  slots are moving\n");
+        let (printed, result) = run("rebalance --cancel").await;
+        assert!(result.is_ok() && printed.starts_with("3 shards  cancelled"), "{printed}");
+        let error = run("rebalance --shards 3").await.1.unwrap_err();
+        assert!(error.to_string().contains("was cancelled"), "{error}");
         let error = run("rebalance --shards 1").await.1.unwrap_err();
         assert!(error.to_string().contains("cannot be reduced"), "{error}");
         let (printed, result) = run("verify").await;

@@ -6,11 +6,9 @@
 
 use std::io::{self, Write};
 use std::sync::Arc;
-use std::time::Duration;
 
 use boomerang_core::locks::Mutex;
 use data_encoding::HEXLOWER;
-use indicatif::{ProgressBar, ProgressStyle};
 use serde::Serialize;
 use serde_json::{Value, json};
 use unicode_width::UnicodeWidthStr;
@@ -23,9 +21,6 @@ use boomerang_client::api::Listing;
 
 /// Rows per page of a listing.
 const PAGE_ITEMS: usize = 100;
-
-/// Redraw interval of a progress bar, even when there is no progress.
-const PROGRESS_TICK: Duration = Duration::from_millis(100);
 
 /// Stdout, or a buffer in tests. Cheap to clone; lines written through different clones never
 /// interleave.
@@ -195,23 +190,6 @@ fn wide(name: &str, value: &Value) -> String {
         }
     };
     parts.into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join(" ")
-}
-
-/// Creates a progress bar on stderr, or a spinner with a count if `total` is unknown. Hidden unless
-/// stderr is a terminal.
-pub fn progress(message: &'static str, total: Option<u64>) -> ProgressBar {
-    let (bar, template) = match total {
-        Some(total) => {
-            (ProgressBar::new(total), "{msg} [{wide_bar}] {pos} of {len}, {per_sec}, {eta} left")
-        }
-        None => (ProgressBar::new_spinner(), "{msg} {spinner} {pos}, {per_sec}"),
-    };
-    bar.set_style(ProgressStyle::with_template(template).expect("the progress template is valid"));
-    bar.set_message(message);
-    if !bar.is_hidden() {
-        bar.enable_steady_tick(PROGRESS_TICK);
-    }
-    bar
 }
 
 /// Prints a status message or hint to stderr, ignoring write errors.

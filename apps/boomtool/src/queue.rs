@@ -6,8 +6,9 @@ use serde_json::json;
 use super::args::queue::{QueueCommand, QueueKeyArg};
 use super::details::details;
 use super::display::{join, name_of, optional, row};
-use super::output::{Output, merged, progress, titled_table};
+use super::output::{Output, merged, titled_table};
 use super::{Context, ToolError};
+use boomerang_cli::Progress;
 use boomerang_client::api::{
     KeyOverrides, Queue, QueueCounts, QueueHistory, QueueHistoryPeriod, QueueHistoryQuery,
     QueueKey, QueueKeyQuery, QueueSettings, Span,
@@ -68,9 +69,15 @@ pub(super) async fn run(command: QueueCommand, context: &Context) -> Result<(), 
                 let warning = format!("{scope} in queue '{name}' will be permanently deleted");
                 context.confirm("purge", &warning)?;
             }
-            let bar = progress("purging", None);
-            let purged = client.purge_queue(&name, everything).await?;
-            bar.finish_and_clear();
+            // The counts only serve the estimate, so the purge does not depend on them.
+            let total = client.get_queue(&name).await.ok().map(|Queue { counts, .. }| {
+                let others = counts.running + counts.succeeded + counts.failed + counts.cancelled;
+                counts.pending + if everything { others } else { 0 }
+            });
+            let progress = Progress::new("purging");
+            let show = |purged| progress.count(purged, total, "jobs");
+            let purged = client.purge_queue_with_progress(&name, everything, show).await?;
+            drop(progress);
             output.print(format!("{purged} jobs purged"), QueuePurged { purged, more: false })
         }
         QueueCommand::Delete(queue) => {

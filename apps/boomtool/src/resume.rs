@@ -7,14 +7,16 @@ use std::collections::BTreeMap;
 use boomerang_client::Client;
 use boomerang_wire::proto::resume_delivery::Overdue;
 use boomerang_wire::proto::{OverdueCounts, OverdueOwner};
+use indicatif::HumanCount;
 use serde::Serialize;
 use serde_json::json;
 
 use super::args::cluster::{OverdueArg, ResumeArgs};
 use super::cluster::shard_name;
 use super::display::{due_text, key_value_table};
-use super::output::{note, progress};
+use super::output::note;
 use super::{Context, ToolError};
+use boomerang_cli::Progress;
 
 const NOT_PAUSED: &str = "delivery is not paused; nothing was changed";
 
@@ -97,15 +99,18 @@ fn overdue_name(overdue: Overdue) -> String {
 
 async fn count(client: &Client, groups: &[u32]) -> Result<Totals, ToolError> {
     let mut totals = Totals { shards: groups.len(), ..Totals::default() };
-    let bar = progress("counting due tasks", None);
-    for group in groups {
+    let progress = Progress::new("counting");
+    let mut due_count = 0;
+    for (counted, group) in (0..).zip(groups) {
         let mut after = None;
         let mut owners = BTreeMap::<_, OverdueOwner>::new();
         loop {
             let page = client.count_overdue(*group, after).await?;
             totals.paused_shards += usize::from(page.paused && after.is_none());
             totals.add(&page);
-            bar.inc(page.one_time + page.recurring + page.workflow_steps + page.other_tasks);
+            due_count += page.one_time + page.recurring + page.workflow_steps + page.other_tasks;
+            let detail = format!("{} due tasks", HumanCount(due_count));
+            progress.update(counted, Some(groups.len() as u64), detail);
             for mut owner in page.owners {
                 let key = (owner.namespace_number, owner.client_number);
                 if let Some(earlier) = owners.get(&key) {
@@ -121,7 +126,6 @@ async fn count(client: &Client, groups: &[u32]) -> Result<Totals, ToolError> {
         }
         totals.add_owners_over_limit(owners.into_values().collect());
     }
-    bar.finish_and_clear();
     Ok(totals)
 }
 

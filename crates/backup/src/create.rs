@@ -21,7 +21,7 @@ use crate::manifest::{
 };
 use crate::read::Backup;
 use crate::rows::RowChecker;
-use crate::{BackupError, CHUNKS_IN_FLIGHT, Progress, Repository};
+use crate::{BackupError, CHUNKS_IN_FLIGHT, Contents, Progress, Repository};
 
 /// Pages are joined into chunks of up to this decompressed size.
 pub(crate) const CHUNK_BYTES: usize = if cfg!(test) { 4 << 10 } else { 4 << 20 };
@@ -77,16 +77,19 @@ impl Repository {
         let response = response.map_err(|failure| BackupError::Source(failure.error))?;
         let snapshot = response.snapshot.ok_or_else(|| invalid_response("it has no snapshot"))?;
         let handle = snapshot.handle;
+        let sizes: Vec<u64> = snapshot.shards.iter().map(|shard| shard.size).collect();
         let result = match empty_manifest(snapshot, kind) {
             Ok(manifest) => {
                 let location = self.location.child(&backup_id(manifest.taken_ms, rand::random()));
-                let progress = Progress { shards: manifest.shards.len(), ..Progress::default() };
+                let total = sizes.iter().copied().fold(0, u64::saturating_add);
+                let progress = Progress { total, ..Progress::default() };
                 let in_flight = VecDeque::new();
                 let writer = BackupWriter {
                     source,
                     handle,
                     location,
                     manifest,
+                    sizes,
                     in_flight,
                     progress,
                     report,
@@ -108,8 +111,13 @@ fn empty_manifest(snapshot: BackupSnapshot, kind: Kind) -> Result<Manifest, Back
     let narrow = |number: u32| u16::try_from(number).unwrap_or(u16::MAX);
     let shards = snapshot.shards.iter().map(|shard| Shard {
         group: GroupId(narrow(shard.group)),
-        tasks: shard.tasks,
-        dead_letters: shard.dead_letters,
+        // The pages count the jobs and schedules.
+        contents: Contents {
+            tasks: shard.tasks,
+            runs: shard.runs,
+            dead_letters: shard.dead_letters,
+            ..Contents::default()
+        },
         chunks: Vec::new(),
     });
     let shards = shards.collect();
@@ -137,6 +145,8 @@ struct BackupWriter<'a> {
     handle: u64,
     location: Location,
     manifest: Manifest,
+    /// For each shard in the manifest, the part of [`Progress::total`] that is not read yet.
+    sizes: Vec<u64>,
     /// Uploads in the order of their chunks, each with its shard's position in the manifest.
     in_flight: VecDeque<(usize, Upload)>,
     progress: Progress,
@@ -174,7 +184,6 @@ impl BackupWriter<'_> {
         (self.report)(self.progress);
         for position in 0..self.manifest.shards.len() {
             self.copy_shard(position).await?;
-            self.progress.shards_done += 1;
         }
         self.wait_for_uploads(0).await?;
         let manifest = self.manifest.encode();
@@ -208,6 +217,7 @@ impl BackupWriter<'_> {
             }
             rows += checker.check(&page.rows).map_err(invalid_response)?;
             raw.extend_from_slice(&page.rows);
+            self.count_page(position, &page);
             if page.next.is_empty() {
                 break;
             }
@@ -217,6 +227,16 @@ impl BackupWriter<'_> {
             return Ok(());
         }
         self.start_upload(position, chunk_name(group, chunk_index), raw, rows).await
+    }
+
+    fn count_page(&mut self, position: usize, page: &BackupPage) {
+        let counted =
+            Contents { jobs: page.jobs, schedules: page.schedules, ..Contents::default() };
+        self.manifest.shards[position].contents.add(counted);
+        // A flush or a compaction can make the estimate grow.
+        let read = self.sizes[position].saturating_sub(page.size_left);
+        self.sizes[position] -= read;
+        self.progress.done = self.progress.done.saturating_add(read);
     }
 
     async fn start_upload(
@@ -240,7 +260,6 @@ impl BackupWriter<'_> {
             let joined = (&mut self.in_flight[0].1).await;
             let (position, _) = self.in_flight.pop_front().expect("the queue is not empty");
             let chunk = joined??;
-            self.progress.rows += chunk.rows;
             self.progress.bytes += chunk.stored_bytes as u64;
             self.manifest.shards[position].chunks.push(chunk);
             (self.report)(self.progress);

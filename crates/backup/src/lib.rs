@@ -42,10 +42,8 @@ mod s3;
 #[cfg(test)]
 mod tests;
 
-use std::fmt;
-
 pub use create::{Kind, Source, SourceError};
-pub use manifest::{Manifest, Summary};
+pub use manifest::{Contents, Manifest, Summary};
 pub use read::{Backup, ChunkReader};
 pub use repository::{Entry, Repository, State, is_future_dated};
 pub use rows::Rows;
@@ -93,19 +91,11 @@ pub enum BackupError {
 /// How much of a backup has been written or read.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Progress {
-    pub shards_done: usize,
-    /// Includes the system shard.
-    pub shards: usize,
-    pub rows: u64,
+    /// Has the same unit as `total`, which is an estimate while a backup is written.
+    pub done: u64,
+    pub total: u64,
     /// Compressed size.
     pub bytes: u64,
-}
-
-impl fmt::Display for Progress {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { shards_done, shards, rows, bytes } = *self;
-        write!(f, "{shards_done} of {shards} shards, {rows} rows, {}", format_size(bytes))
-    }
 }
 
 /// Formats a size such as `12.5 MiB`.

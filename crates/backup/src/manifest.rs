@@ -1,5 +1,7 @@
 //! The manifest, and the names of a backup's directory and files.
 
+use std::fmt;
+
 use boomerang_core::time_format::{format_instant, parse_instant};
 use boomerang_core::{GroupId, InstantMs, SHARDS_MAX};
 use data_encoding::HEXLOWER;
@@ -44,9 +46,36 @@ pub struct Manifest {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Shard {
     pub(crate) group: GroupId,
-    pub(crate) tasks: u64,
-    pub(crate) dead_letters: u64,
+    pub(crate) contents: Contents,
     pub(crate) chunks: Vec<Chunk>,
+}
+
+/// What a backup holds. Tasks, jobs and runs count only if they are unfinished.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Contents {
+    pub tasks: u64,
+    pub jobs: u64,
+    pub schedules: u64,
+    pub runs: u64,
+    pub dead_letters: u64,
+}
+
+impl Contents {
+    pub(crate) fn add(&mut self, other: Self) {
+        self.tasks = self.tasks.saturating_add(other.tasks);
+        self.jobs = self.jobs.saturating_add(other.jobs);
+        self.schedules = self.schedules.saturating_add(other.schedules);
+        self.runs = self.runs.saturating_add(other.runs);
+        self.dead_letters = self.dead_letters.saturating_add(other.dead_letters);
+    }
+}
+
+impl fmt::Display for Contents {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { tasks, jobs, schedules, runs, dead_letters } = self;
+        write!(f, "{tasks} tasks, {jobs} jobs, {schedules} schedules, {runs} runs, ")?;
+        write!(f, "{dead_letters} dead letters")
+    }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -67,8 +96,7 @@ pub struct Summary {
     pub origin: String,
     /// See [`Manifest::secrets_key`].
     pub secrets_key: String,
-    pub tasks: u64,
-    pub dead_letters: u64,
+    pub contents: Contents,
     pub rows: u64,
     /// Compressed size.
     pub bytes: u64,
@@ -93,14 +121,12 @@ impl Manifest {
             cluster: self.cluster.clone(),
             origin: self.origin.clone(),
             secrets_key: self.secrets_key.clone(),
-            tasks: 0,
-            dead_letters: 0,
+            contents: Contents::default(),
             rows: 0,
             bytes: 0,
         };
         for shard in &self.shards {
-            summary.tasks = summary.tasks.saturating_add(shard.tasks);
-            summary.dead_letters = summary.dead_letters.saturating_add(shard.dead_letters);
+            summary.contents.add(shard.contents);
             for chunk in &shard.chunks {
                 summary.rows = summary.rows.saturating_add(chunk.rows);
                 summary.bytes = summary.bytes.saturating_add(chunk.stored_bytes as u64);

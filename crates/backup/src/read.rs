@@ -42,7 +42,7 @@ impl Backup {
             unrequested,
             in_flight: VecDeque::new(),
             checker: RowChecker::default(),
-            progress: Progress { shards: self.manifest.shards.len(), ..Progress::default() },
+            progress: Progress { total: self.manifest.summary().rows, ..Progress::default() },
         }
     }
 
@@ -98,8 +98,7 @@ impl ChunkReader<'_> {
             let reason = format!("it has {rows} rows instead of {}", chunk.rows);
             return Err(corrupt(backup.url(), &name, &reason));
         }
-        self.progress.shards_done = position + usize::from(index + 1 == shard.chunks.len());
-        self.progress.rows += rows;
+        self.progress.done += rows;
         self.progress.bytes += chunk.stored_bytes as u64;
         Ok(Some((shard.group, bytes)))
     }

@@ -159,14 +159,14 @@ impl Repository {
         let mut clusters = BTreeSet::new();
         let mut choices = String::new();
         for Entry { url, state, .. } in self.list().await?.into_iter().rev() {
-            let State::Complete(Summary { taken_ms, cluster, origin, tasks, rows, .. }) = state
+            let State::Complete(Summary { taken_ms, cluster, origin, contents, rows, .. }) = state
             else {
                 continue;
             };
             let origin = origin.trim_start_matches(MANUAL_PREFIX);
             if clusters.insert((cluster.clone(), origin.to_owned())) {
                 let taken = format_instant(taken_ms);
-                let contents = format!("{tasks} tasks, {rows} rows");
+                let contents = format!("{contents}, {rows} rows");
                 choices += &format!("\n  '{cluster}' at {taken}, {contents}:\n    --from {url}");
             }
         }

@@ -72,7 +72,7 @@ impl Source for FakeNode {
         let mut response = BackupResponse::default();
         match request.step.unwrap() {
             Step::Begin(_) => {
-                let shard = |group| BackupShard { group, tasks: 10, dead_letters: 1 };
+                let shard = |group| BackupShard { group, tasks: 10, ..Default::default() };
                 response.snapshot = Some(BackupSnapshot {
                     taken_ms: self.taken_ms,
                     cluster: self.cluster.into(),
@@ -97,8 +97,11 @@ impl Source for FakeNode {
                 let total = ROWS[read.group as usize];
                 let until = total.min(from + PAGE_ROWS);
                 let next = if until < total { until.to_be_bytes().to_vec() } else { Vec::new() };
-                response.page =
-                    Some(BackupPage { rows: frame(from..until).into(), next: next.into() });
+                response.page = Some(BackupPage {
+                    rows: frame(from..until).into(),
+                    next: next.into(),
+                    ..Default::default()
+                });
             }
             Step::End(end) => *self.ended.lock() = Some(end.stored_at),
         }
@@ -163,7 +166,10 @@ async fn backup_round_trips_despite_transient_failure() {
     assert_eq!(found, ROWS.map(|rows| frame(0..rows)));
     assert_eq!(Rows(&found[0]).last(), Some(([0_u8, 0, 0, 4].as_slice(), [7_u8; 40].as_slice())));
     let summary = backup.manifest.summary();
-    assert_eq!((summary.tasks, summary.rows, summary.bytes), (30, 505, chunks.progress().bytes));
+    assert_eq!(
+        (summary.contents.tasks, summary.rows, summary.bytes),
+        (30, 505, chunks.progress().bytes)
+    );
     assert_eq!(fixture.states().await, [State::Complete(summary)]);
 }
 

@@ -1,6 +1,8 @@
-//! What the command lines of the programs share: config files, help, man pages and completions.
+//! What the command lines of the programs share: config files, help, man pages, completions and
+//! progress lines.
 
 mod help_files;
+mod progress;
 
 use std::ffi::OsString;
 use std::path::Path;
@@ -8,6 +10,7 @@ use std::path::Path;
 use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, ArgMatches, Command, Id};
 pub use help_files::{HelpFiles, write_manual};
+pub use progress::Progress;
 use toml::Value;
 
 /// Hides `flag` from `-h` unless it is one of the `common` flags. `--help` lists them all.

@@ -8,11 +8,12 @@ use boomerang_core::{ShardId, Slots};
 use boomerang_wire::proto::cluster_request::Action;
 use boomerang_wire::proto::cluster_response::Body;
 use boomerang_wire::proto::{
-    ClockRepair, ClusterGroupsRequest, ClusterNodes, ClusterNodesRequest, ClusterRequest,
-    ClusterVerifyRequest, CompactNode, CompactionProgress, CountOverdue, DeliveryResumed,
-    DrainNode, MoveReplica, OkToStop, OverdueCounts, OverduePosition, RaftGroups, Rebalance,
-    RepairClock, ReplicaComparison, ResumeDelivery, SkipEntry, SkippedEntry, StopCheck,
-    TransferLeaders, UpgradeClusterRequest, resume_delivery::Overdue,
+    CancelRebalance, ClockRepair, ClusterGroupsRequest, ClusterNodes, ClusterNodesRequest,
+    ClusterRequest, ClusterVerifyRequest, CompactNode, CompactionProgress, CountOverdue,
+    DeliveryResumed, DrainNode, MoveReplica, OkToStop, OverdueCounts, OverduePosition, RaftGroups,
+    Rebalance, RebalanceStatus, RebalanceStatusRequest, RepairClock, ReplicaComparison,
+    ResumeDelivery, SkipEntry, SkippedEntry, StopCheck, TransferLeaders, UpgradeClusterRequest,
+    resume_delivery::Overdue,
 };
 
 /// Extracts one variant from the body of a cluster response.
@@ -49,16 +50,16 @@ impl Client {
 
     /// Resets a Raft group's replicated time to its leader's clock. That time normally never
     /// decreases, so it stays in the future after a leader's clock has run ahead. Group 0 is the
-    /// system shard. With `dry_run`, only reports how far ahead the time is.
+    /// system shard. With `dry_run`, only reports how far ahead the time is. `cursor` is empty, or
+    /// the previous result's `next`. The repair is complete once `next` is empty.
     pub async fn repair_clock(
         &self,
         group: u32,
         dry_run: bool,
+        cursor: &str,
     ) -> Result<ClockRepair, ClientError> {
-        body!(
-            self.cluster_request(Action::RepairClock(RepairClock { group, dry_run })).await?,
-            ClockRepair
-        )
+        let request = RepairClock { group, dry_run, cursor: cursor.to_owned() };
+        body!(self.cluster_request(Action::RepairClock(request)).await?, ClockRepair)
     }
 
     /// Resumes a Raft group's delivery, which is paused after a restore. Changes nothing if it is
@@ -146,10 +147,21 @@ impl Client {
     }
 
     /// Sets the number of shards and starts redistributing the slots (the hash buckets of the data)
-    /// evenly across them. Returns before the migration completes; use [`Client::slots`] to follow
-    /// its progress.
+    /// evenly across them. Returns before the migration completes; see
+    /// [`Client::rebalance_status`].
     pub async fn rebalance(&self, shards: u16) -> Result<(), ClientError> {
         self.cluster_request(Action::Rebalance(Rebalance { shards: shards.into() })).await.map(drop)
+    }
+
+    /// Returns the progress of the last rebalance.
+    pub async fn rebalance_status(&self) -> Result<RebalanceStatus, ClientError> {
+        let action = Action::RebalanceStatus(RebalanceStatusRequest {});
+        body!(self.cluster_request(action).await?, RebalanceStatus)
+    }
+
+    /// Stops moving slots. The added shards stay, with the slots that they have received.
+    pub async fn cancel_rebalance(&self) -> Result<(), ClientError> {
+        self.cluster_request(Action::CancelRebalance(CancelRebalance {})).await.map(drop)
     }
 
     /// Switches the cluster to the newest storage format that all its nodes support. Afterwards,

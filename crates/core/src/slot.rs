@@ -242,6 +242,19 @@ impl Slots {
         let slots = self.owned_by(from).iter().skip((max_count - count).into()).collect();
         Some(SlotMove { slots, from, to })
     }
+
+    /// The number of slots in all the moves that [`Self::next_move`] will return.
+    pub fn slots_to_move(&self, shards: u16) -> u16 {
+        let mut counts = vec![0_u16; usize::from(shards)];
+        for (range, count) in self.ranges_with_len() {
+            let Some(owned) = counts.get_mut(usize::from(range.shard.0)) else { return 0 };
+            *owned += count;
+        }
+        // The largest shards keep the slots that remain after an equal division.
+        counts.sort_unstable_by_key(|count| std::cmp::Reverse(*count));
+        let keeps = |rank: u16| SLOTS / shards + u16::from(rank < SLOTS % shards);
+        (0..).zip(counts).map(|(rank, count)| count.saturating_sub(keeps(rank))).sum()
+    }
 }
 
 /// A migration of slots from one shard to another.
@@ -470,6 +483,7 @@ mod tests {
         let mut former_owners: Vec<BTreeSet<ShardId>> = vec![BTreeSet::new(); SLOTS.into()];
         for shards in 6..40 {
             while let Some(migration) = slots.next_move(shards) {
+                let slots_to_move = slots.slots_to_move(shards);
                 for slot in migration.slots.iter() {
                     let owners = &mut former_owners[usize::from(slot.0)];
                     owners.insert(migration.from);
@@ -480,7 +494,9 @@ mod tests {
                     );
                 }
                 slots = slots.reassigned(&migration.slots, migration.to);
+                assert_eq!(slots.slots_to_move(shards), slots_to_move - migration.slots.len());
             }
+            assert_eq!(slots.slots_to_move(shards), 0);
         }
     }
 

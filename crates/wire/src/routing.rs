@@ -60,8 +60,9 @@ impl Target {
     /// local state or through etcd.
     pub(crate) fn for_cluster(request: &proto::ClusterRequest) -> Self {
         use proto::cluster_request::Action;
-        let (group, access) = match request.action {
-            Some(Action::Rebalance(_)) => return Self::SYSTEM_WRITE,
+        let (group, access) = match &request.action {
+            Some(Action::Rebalance(_) | Action::CancelRebalance(_)) => return Self::SYSTEM_WRITE,
+            Some(Action::RebalanceStatus(_)) => return Self::SYSTEM_READ,
             Some(Action::RepairClock(repair)) => (repair.group, Access::Write),
             Some(Action::ResumeDelivery(resume)) => (resume.group, Access::Write),
             Some(Action::CountOverdue(count)) => (count.group, Access::Read),

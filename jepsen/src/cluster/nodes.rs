@@ -94,6 +94,8 @@ impl Cluster {
             "--insecure-plaintext",
         ]);
         command.args(["--admin-password", PASSWORD, "--test-clock"]).arg(machine.clock_file());
+        // The `rebalance` fault reads these lines.
+        command.args(["--log", "info,boomerang_cluster::rebalance=debug"]);
         command.args(settings.node_flags);
         self.inject_bugs(&mut command);
         Ok(command)
@@ -122,6 +124,10 @@ impl Cluster {
             result => result.map(drop),
         };
         result.map_err(ClusterError::io(format!("restore {}", backup.display())))
+    }
+
+    pub fn node_log(&self, host: Host) -> Result<&Path, ClusterError> {
+        Ok(&self.machine(host)?.log)
     }
 
     /// Whether the node is not running, or exits within `timeout`.

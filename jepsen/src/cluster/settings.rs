@@ -102,7 +102,7 @@ pub enum ClusterError {
 }
 
 impl ClusterError {
-    pub(super) fn io(action: impl Into<String>) -> impl FnOnce(io::Error) -> Self {
+    pub(crate) fn io(action: impl Into<String>) -> impl FnOnce(io::Error) -> Self {
         let action = action.into();
         move |source| ClusterError::Io { action, source }
     }

@@ -59,6 +59,9 @@ pub(super) async fn undrain(cluster: &Cluster, node: &str) -> Result<(), Cluster
 
 /// Retries a `boomtool` command until it succeeds, because etcd or a leader may still be
 /// unavailable.
-async fn retry_boomtool(cluster: &Cluster, args: &[&str]) -> Result<ToolOutput, ClusterError> {
+pub(super) async fn retry_boomtool(
+    cluster: &Cluster,
+    args: &[&str],
+) -> Result<ToolOutput, ClusterError> {
     polling::retry_request(RETRY_TIMEOUT, RETRY_INTERVAL, || cluster.boomtool_checked(args)).await
 }

@@ -35,6 +35,7 @@ mod old_snapshot;
 mod partition;
 mod pause;
 mod power;
+pub mod rebalance;
 mod rolling;
 pub mod run;
 pub mod schedule;
@@ -110,10 +111,12 @@ pub enum FaultKind {
     Majority,
     /// Cuts power to all machines at once.
     Blackout,
+    /// Adds a shard, and kills a node during a slot migration.
+    Rebalance,
 }
 
 impl FaultKind {
-    pub const ALL: [FaultKind; 27] = [
+    pub const ALL: [FaultKind; 28] = [
         FaultKind::Kill,
         FaultKind::Pause,
         FaultKind::Partition,
@@ -141,6 +144,7 @@ impl FaultKind {
         FaultKind::Power,
         FaultKind::Majority,
         FaultKind::Blackout,
+        FaultKind::Rebalance,
     ];
 
     pub fn name(self) -> &'static str {
@@ -172,6 +176,7 @@ impl FaultKind {
             FaultKind::Power => "power",
             FaultKind::Majority => "majority",
             FaultKind::Blackout => "blackout",
+            FaultKind::Rebalance => "rebalance",
         }
     }
 
@@ -200,7 +205,8 @@ impl FaultKind {
             | FaultKind::BitRot
             | FaultKind::Power
             | FaultKind::Majority
-            | FaultKind::Blackout => true,
+            | FaultKind::Blackout
+            | FaultKind::Rebalance => true,
             FaultKind::Slow
             | FaultKind::Lossy
             | FaultKind::Clock
@@ -306,6 +312,7 @@ impl FaultKind {
             FaultKind::Power => power::cut_one(cluster, rng).await,
             FaultKind::Majority => majority::inject(cluster, rng).await,
             FaultKind::Blackout => power::cut_all(cluster).await,
+            FaultKind::Rebalance => rebalance::inject(cluster, rng).await,
         }
     }
 }

@@ -119,6 +119,8 @@ impl Schedule {
         };
         let duration = match bound {
             Some(bound) => bound + self.random_duration(BEYOND_BOUND_MS),
+            // It has many phases to interrupt, one per round.
+            None if kind == FaultKind::Rebalance => self.random_duration(DURATION_MS) / 4,
             None => self.random_duration(DURATION_MS),
         };
         PlannedFault { kind, delay, duration, seed: self.rng.random() }

@@ -144,6 +144,7 @@ pub async fn run_migrations(world: Arc<World>, stop: CancellationToken) {
             initial_shards,
             slot_move: &migration,
             page_rows_max,
+            on_page: &|_| Ok(()),
         };
         let transfer = loop {
             match sender.transfer_slots().await {

@@ -133,6 +133,33 @@ fn nightly_trusted_old_state_is_detected() {
     assert!(text.contains("lost its state but kept its ID"), "{text}");
 }
 
+fn run_rebalances(time: &str, extra_args: &[&str]) -> Output {
+    let args = format!("--loopback --shards 2 --faults rebalance --time {time} --lateness-max 30s");
+    run_with(&args, extra_args)
+}
+
+#[test]
+#[ignore = "nightly: slow"]
+fn nightly_migrations_survive_a_kill_in_every_phase() {
+    let output = run_rebalances("4m", &[]);
+    let text = output_text(&output);
+    assert!(output.status.success(), "{text}");
+    let counts = text.lines().find(|line| line.contains("holds   migrations")).expect(&text);
+    for phase in jepsen::fault::rebalance::PHASES {
+        assert!(counts.contains(&format!(" {phase} ")), "{text}");
+        assert!(!counts.contains(&format!(" {phase} 0")), "{phase} was not interrupted: {text}");
+    }
+}
+
+#[test]
+#[ignore = "nightly: injected fault, and waits minutes for the lost work"]
+fn nightly_change_dropped_during_a_copy_is_detected() {
+    let output = run_rebalances("1m", &["--inject", "drop-migrated-change"]);
+    let text = output_text(&output);
+    assert_eq!(output.status.code(), Some(1), "{text}");
+    assert!(text.contains("BROKEN  lost") || text.contains("BROKEN  reads"), "{text}");
+}
+
 /// Runs one intruder fault, which always finishes although the time for faults is over by then.
 fn run_intruder(fault: &str, extra_args: &[&str]) -> Output {
     let args = format!(

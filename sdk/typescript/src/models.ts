@@ -1454,6 +1454,11 @@ export interface BulkChange {
   error: string | undefined;
   /** Number of items not changed because of a quota or a conflict. */
   rejected: number;
+  /**
+   * An estimate of what `found` will reach. Unset until the items are counted, which happens
+   * alongside the change, and in a dry run.
+   */
+  expected: number | undefined;
 }
 
 /** The result of cancelling a task or job. */

@@ -2554,13 +2554,34 @@ export interface paths {
             path?: never;
             cookie?: never;
         };
-        get?: never;
+        /** Get the progress of a rebalance */
+        get: operations["get_rebalance"];
         put?: never;
         /**
          * Spread tasks over more shards
          * @description This cannot be undone: the number of shards never decreases.
          */
         post: operations["rebalance_cluster"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/cluster/rebalance/cancel": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * Cancel a rebalance
+         * @description The added shards stay, with the slots that they have received. Another rebalance continues.
+         */
+        post: operations["cancel_rebalance"];
         delete?: never;
         options?: never;
         head?: never;
@@ -3132,6 +3153,12 @@ export interface components {
              * @description Number of items not changed because of a quota or a conflict.
              */
             rejected: number;
+            /**
+             * Format: int64
+             * @description An estimate of what `found` will reach. Unset until the items are counted, which happens
+             *     alongside the change, and in a dry run.
+             */
+            expected?: number | null;
         };
         /** @description A page of bulk changes. */
         BulkChanges: {
@@ -5763,6 +5790,33 @@ export interface components {
              */
             shards: number;
         };
+        /** @description How evenly the slots are spread over the shards. */
+        RebalanceStatus: {
+            /** @description One of `balanced`, `moving`, `cancelling`, `cancelled`. */
+            state: string;
+            /**
+             * Format: int32
+             * @description Number of shards, including those that have no slots yet.
+             */
+            shards: number;
+            /**
+             * Format: int32
+             * @description Number of slots that have yet to move.
+             */
+            slots_left: number;
+            /**
+             * Format: int32
+             * @description Number of slots that have moved since the request. 0 unless the state is `moving`.
+             */
+            slots_moved: number;
+            /**
+             * Format: int64
+             * @description Number of rows copied for the slots that are moving now.
+             */
+            rows_copied: number;
+            /** @description Why the slots that are moving now do not arrive. Empty if nothing is wrong. */
+            problem?: string | null;
+        };
         /**
          * @description What the delay of a release applies to.
          *
@@ -5819,6 +5873,11 @@ export interface components {
             failed?: string | null;
             /** @description The cursor of the next range. Unset after the last one, or if the replicas did not agree. */
             next?: string | null;
+            /**
+             * Format: int64
+             * @description A rough measure of the later ranges, for showing progress. It has no unit.
+             */
+            size_left: number;
             /** @description Whether all replicas responded with the same digest. */
             agree: boolean;
         };
@@ -14766,6 +14825,45 @@ export interface operations {
             504: components["responses"]["GatewayTimeout"];
         };
     };
+    get_rebalance: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description How many slots have moved */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["RebalanceStatus"];
+                };
+            };
+            307: components["responses"]["TemporaryRedirect"];
+            400: components["responses"]["BadRequest"];
+            401: components["responses"]["Unauthorized"];
+            403: components["responses"]["Forbidden"];
+            404: components["responses"]["NotFound"];
+            409: components["responses"]["Conflict"];
+            413: components["responses"]["ContentTooLarge"];
+            415: components["responses"]["UnsupportedMediaType"];
+            429: components["responses"]["TooManyRequests"];
+            503: components["responses"]["ServiceUnavailable"];
+            504: components["responses"]["GatewayTimeout"];
+        };
+    };
     rebalance_cluster: {
         parameters: {
             query?: {
@@ -14788,6 +14886,43 @@ export interface operations {
         };
         responses: {
             /** @description The rebalance has started */
+            204: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content?: never;
+            };
+            307: components["responses"]["TemporaryRedirect"];
+            400: components["responses"]["BadRequest"];
+            401: components["responses"]["Unauthorized"];
+            403: components["responses"]["Forbidden"];
+            404: components["responses"]["NotFound"];
+            409: components["responses"]["Conflict"];
+            413: components["responses"]["ContentTooLarge"];
+            415: components["responses"]["UnsupportedMediaType"];
+            429: components["responses"]["TooManyRequests"];
+            503: components["responses"]["ServiceUnavailable"];
+            504: components["responses"]["GatewayTimeout"];
+        };
+    };
+    cancel_rebalance: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description No further slots will start to move */
             204: {
                 headers: {
                     [name: string]: unknown;

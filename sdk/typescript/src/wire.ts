@@ -171,6 +171,7 @@ export function parseBulkChange(wire: Wire["BulkChange"]): models.BulkChange {
     updated: parseTime(wire.updated),
     error: wire.error ?? undefined,
     rejected: wire.rejected,
+    expected: wire.expected ?? undefined,
   };
 }
 

@@ -50,6 +50,10 @@ impl ClusterMigrator {
         &self.local
     }
 
+    pub(super) fn cluster(&self) -> &Cluster {
+        &self.cluster
+    }
+
     /// The node that leads `group`, or `None` if this node does.
     fn remote_leader(&self, group: GroupId) -> Result<Option<u64>, RequestError> {
         let leader = self

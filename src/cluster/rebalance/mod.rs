@@ -4,7 +4,8 @@
 //! leader, the coordinator, runs one migration at a time: it sends each phase to the leader of the
 //! source or target shard (see `shard::slots`) and records the progress in the system shard. The
 //! coordinator keeps no state of its own. A new coordinator resumes from the recorded progress and
-//! may repeat phases.
+//! may repeat phases. After a rebalance is cancelled, it abandons the migration in progress, or
+//! completes it if the source has released the slots.
 //!
 //! - [`phases`]: the sequence of phases in one migration, independent of the transport.
 //! - [`leaders`]: routes a phase to the shard's leader, on this node or another.
@@ -18,22 +19,24 @@ pub mod phases;
 
 use std::time::Duration;
 
+use boomerang_core::locks::Mutex;
 use boomerang_core::{GroupId, SlotMove, SlotSet};
 use boomerang_dispatch::propose::Proposal;
 use boomerang_schema::keys::Key;
 use boomerang_shard::{MapPhase, Migration, MigrationPhase, Reply, Request, SlotMapUpdate};
 use leaders::ClusterMigrator;
-use phases::{Migrator, PAGE_ROWS_MAX, PhaseSender, Transfer};
+use phases::{Migrator, PAGE_ROWS_MAX, PhaseSender, RowPage, Transfer, logged};
 use tokio::time::{Instant, timeout};
 
 use crate::error::RequestError;
+use crate::state::MigrationReport;
 
 /// How often to check for work. A slot map change also triggers a check.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Delay before retrying a failed phase.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
-/// How long a migration may keep failing before a warning is logged, and the interval between
-/// warnings.
+/// How long a migration may keep failing or falling behind before a warning is logged, and the
+/// interval between warnings.
 const WARN_INTERVAL: Duration = Duration::from_secs(10);
 /// An attempt that has run this long before it fails has made progress, because every request times
 /// out sooner.
@@ -53,7 +56,12 @@ pub async fn run(migrator: ClusterMigrator) {
     loop {
         changes.mark_unchanged();
         let started_at = Instant::now();
-        match advance_while_coordinator(&migrator).await {
+        let result = advance_while_coordinator(&migrator).await;
+        let report = migrator.cluster().migration_report();
+        if result.is_ok() {
+            *report.write() = MigrationReport::default();
+        }
+        match result {
             Ok(true) => failing_since = None,
             Ok(false) => {
                 failing_since = None;
@@ -64,6 +72,9 @@ pub async fn run(migrator: ClusterMigrator) {
                 let since = *failing_since.get_or_insert_with(Instant::now);
                 if since.elapsed() >= ABANDON_AFTER && abandon(&migrator).await.is_ok() {
                     failing_since = None;
+                }
+                if since.elapsed() >= WARN_INTERVAL {
+                    report.write().problem = error.to_string();
                 }
                 if since.elapsed() >= WARN_INTERVAL && warned_at.elapsed() >= WARN_INTERVAL {
                     warned_at = Instant::now();
@@ -113,6 +124,38 @@ async fn advance_while_coordinator(migrator: &ClusterMigrator) -> Result<bool, R
     }
 }
 
+/// Reports how far a copy is, and stops it if the rebalance was cancelled.
+struct CopyMonitor<'a> {
+    migrator: &'a ClusterMigrator,
+    /// When the changes that are left to copy were last checked, and their number then.
+    last_check: Mutex<Option<(Instant, u64)>>,
+}
+
+impl CopyMonitor<'_> {
+    fn on_page(&self, page: &RowPage) -> Result<(), RequestError> {
+        let row = Key::slots().read(&self.migrator.local().store)?;
+        if !page.is_released && row.is_some_and(|row| row.rebalance_slots.is_none()) {
+            return Err(RequestError::failed("the rebalance was cancelled"));
+        }
+        let mut report = self.migrator.cluster().migration_report().write();
+        report.rows_copied += page.rows.len() as u64;
+        let mut last_check = self.last_check.lock();
+        // Changes accumulate for as long as the scan runs.
+        let changes = page.next.scan_from.is_none().then_some(page.changes_left);
+        match (*last_check, changes) {
+            (Some((checked_at, _)), _) if checked_at.elapsed() < WARN_INTERVAL => return Ok(()),
+            (Some((_, before)), Some(changes)) if changes > before => {
+                let problem = "writes outrun the slot migration, which ends once they slow down";
+                tracing::warn!(changes, "{problem}");
+                report.problem = problem.to_owned();
+            }
+            _ => report.problem.clear(),
+        }
+        *last_check = changes.map(|changes| (Instant::now(), changes));
+        Ok(())
+    }
+}
+
 /// Starts the next migration or finishes the current one. Returns whether there was any work.
 async fn advance(migrator: &ClusterMigrator) -> Result<bool, RequestError> {
     let local = migrator.local();
@@ -124,19 +167,25 @@ async fn advance(migrator: &ClusterMigrator) -> Result<bool, RequestError> {
     let stored = Key::slots().read(&local.store)?;
     let Some(row) = stored else { return Ok(false) };
     let initial_shards = local.proposer.slots().initial_shards();
-    let record = async |phase| {
+    let record = async |phase: MapPhase| {
+        let name = phase.name();
         let proposal = Proposal::Plain(Request::SlotMapUpdate(Box::new(SlotMapUpdate {
             initial_shards,
             phase,
         })));
-        local.proposer.submit_and_wait(GroupId::SYSTEM, proposal).await
+        logged(name, GroupId::SYSTEM, local.proposer.submit_and_wait(GroupId::SYSTEM, proposal))
+            .await
     };
+    let monitor = CopyMonitor { migrator, last_check: Mutex::default() };
+    let on_page = |page: &RowPage| monitor.on_page(page);
+    let is_cancelled = row.rebalance_slots.is_none();
     let sender = |number, slot_move| PhaseSender {
         migrator,
         number,
         initial_shards,
         slot_move,
         page_rows_max: PAGE_ROWS_MAX,
+        on_page: &on_page,
     };
     let slot_move;
     match &row.migration {
@@ -144,6 +193,10 @@ async fn advance(migrator: &ClusterMigrator) -> Result<bool, RequestError> {
             let SlotMove { ref slots, from, to } = migration.slot_move;
             let number = row.last_migration;
             let sender = sender(number, &migration.slot_move);
+            // This comes first, because the target may be the reason for the cancellation.
+            if is_cancelled && !migration.transferred {
+                abandon(migrator).await?;
+            }
             // The target shard must have the history feed settings before it owns slots. This read
             // includes every change before the migration began. A later change is sent to the
             // target shard directly.
@@ -152,7 +205,7 @@ async fn advance(migrator: &ClusterMigrator) -> Result<bool, RequestError> {
                 sender.send(to, MigrationPhase::ConfigureFeeds(feeds)).await?;
             }
             let Transfer::Acquired(totals) = sender.transfer_slots().await? else {
-                tracing::info!(slots = slots.len(), %from, %to, "slot migration was abandoned, and starts again");
+                tracing::info!(slots = slots.len(), %from, %to, is_cancelled, "slot migration was abandoned");
                 record(MapPhase::Abandon(number)).await?;
                 return Ok(true);
             };
@@ -165,6 +218,7 @@ async fn advance(migrator: &ClusterMigrator) -> Result<bool, RequestError> {
             sender.clear_source(totals).await?;
             record(MapPhase::End(number)).await?;
         }
+        None if is_cancelled => return Ok(false),
         None => {
             let slot_map = row.slots()?;
             let Some(next) = slot_map.next_move(row.shards) else { return Ok(false) };

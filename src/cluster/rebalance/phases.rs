@@ -8,7 +8,7 @@ use boomerang_shard::{CopySource, Import, Migration, MigrationPhase, PhaseOutcom
 use bytes::Bytes;
 use futures::future::{BoxFuture, try_join};
 use serde::{Deserialize, Serialize};
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
 use crate::error::RequestError;
 
@@ -16,8 +16,6 @@ use crate::error::RequestError;
 pub const PAGE_ROWS_MAX: usize = 4_096;
 /// How often to look for changes while the source waits for its attempts before the release.
 const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(5);
-/// How often to check that the copy gains on the writes.
-const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Sends migration requests to shard leaders. After an error, the request's outcome is unknown.
 pub trait Migrator: Send + Sync {
@@ -74,10 +72,23 @@ pub struct PhaseSender<'a> {
     pub initial_shards: u16,
     pub slot_move: &'a SlotMove,
     pub page_rows_max: usize,
+    /// Called with each page that is read before the source is asked to release the slots. An error
+    /// ends the call to [`Self::transfer_slots`].
+    pub on_page: &'a PageObserver<'a>,
 }
+
+pub type PageObserver<'a> = dyn Fn(&RowPage) -> Result<(), RequestError> + Sync + 'a;
 
 fn unexpected(outcome: &PhaseOutcome) -> RequestError {
     RequestError::Failed(format!("another coordinator advanced the migration: {outcome:?}"))
+}
+
+/// Logs the start and the end of a phase. The fault tests aim their kills by these lines.
+pub(super) async fn logged<T>(phase: &str, group: GroupId, apply: impl Future<Output = T>) -> T {
+    tracing::debug!(%phase, shard = %group, "migration phase started");
+    let result = apply.await;
+    tracing::debug!(%phase, shard = %group, "migration phase ended");
+    result
 }
 
 impl PhaseSender<'_> {
@@ -86,9 +97,11 @@ impl PhaseSender<'_> {
         shard: ShardId,
         phase: MigrationPhase,
     ) -> Result<PhaseOutcome, RequestError> {
+        let name = phase.name();
+        let group = GroupId::of_shard(shard);
         let migration =
             Migration { number: self.number, initial_shards: self.initial_shards, phase };
-        self.migrator.apply_phase(GroupId::of_shard(shard), migration).await
+        logged(name, group, self.migrator.apply_phase(group, migration)).await
     }
 
     fn slots(&self) -> SlotSet {
@@ -160,8 +173,10 @@ impl PhaseSender<'_> {
         let copy_id = Some(position.copy_id);
         let mut copy = Copy { sender: self, imported: position.clone(), next: position };
         // A page of large rows is short, and then so must the rest be.
-        copy.until(|page| page.changes_left <= page.rows.len().min(self.page_rows_max / 4) as u64)
-            .await?;
+        let is_caught_up = |page: &RowPage| {
+            page.changes_left <= page.rows.len().min(self.page_rows_max / 4) as u64
+        };
+        copy.until(is_caught_up, self.on_page).await?;
         // The source first waits for its attempts in flight, and the copy keeps up meanwhile. The
         // source's leader fills in its term.
         let release = async {
@@ -171,7 +186,8 @@ impl PhaseSender<'_> {
                 other => Err(unexpected(&other)),
             }
         };
-        let last_changes = copy.until(|page| page.is_released && page.changes_left == 0);
+        let is_complete = |page: &RowPage| page.is_released && page.changes_left == 0;
+        let last_changes = copy.until(is_complete, &|_| Ok(()));
         let (watermarks, ()) = try_join(release, last_changes).await?;
         match self.send(to, MigrationPhase::Acquire { slots: self.slots(), watermarks }).await? {
             PhaseOutcome::Acquired(totals) => Ok(Transfer::Acquired(totals)),
@@ -224,17 +240,20 @@ struct Copy<'a> {
 impl Copy<'_> {
     /// Imports pages until the scan is complete and one satisfies `is_last`. Reads each page while
     /// the one before it is imported.
-    async fn until(&mut self, is_last: impl Fn(&RowPage) -> bool) -> Result<(), RequestError> {
+    async fn until(
+        &mut self,
+        is_last: impl Fn(&RowPage) -> bool,
+        on_page: &PageObserver<'_>,
+    ) -> Result<(), RequestError> {
         let sender = self.sender;
         let read = |from| sender.read(sender.slot_move.from, from, false);
         let mut page = read(self.next.clone()).await?;
-        let mut backlog = Backlog { changes: u64::MAX, checked_at: Instant::now() };
         loop {
+            on_page(&page)?;
             if page.next.scan_from.is_none() {
                 if is_last(&page) {
                     return self.import(page).await;
                 }
-                backlog.warn_if_growing(page.changes_left);
                 if page.next == self.next {
                     sleep(IDLE_POLL_INTERVAL).await;
                 }
@@ -257,26 +276,5 @@ impl Copy<'_> {
             PhaseOutcome::Done => Ok(()),
             other => Err(unexpected(&other)),
         }
-    }
-}
-
-/// The changes that were left to copy at the last check.
-struct Backlog {
-    changes: u64,
-    checked_at: Instant,
-}
-
-impl Backlog {
-    fn warn_if_growing(&mut self, changes: u64) {
-        if self.checked_at.elapsed() < PROGRESS_INTERVAL {
-            return;
-        }
-        if changes > self.changes {
-            tracing::warn!(
-                changes,
-                "writes outrun the slot migration, which ends once they slow down"
-            );
-        }
-        *self = Self { changes, checked_at: Instant::now() };
     }
 }

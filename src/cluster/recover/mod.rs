@@ -147,6 +147,9 @@ impl Coordinator {
         let kept_name = format!("{KEPT_PREFIX}{}", wall_ms() / 1_000);
         let losing_nodes = plan.losing_nodes();
         for node in &plan.survivors {
+            if losing_nodes.contains(node) {
+                tracing::info!(node, "waiting for the node to copy its store");
+            }
             let stop = Instruction::Stop {
                 groups: plan.rebuilt.keys().copied().collect(),
                 removed_stores: plan.removed_stores.iter().copied().collect(),
@@ -275,7 +278,10 @@ impl Coordinator {
                 .expect("an instruction serializes to JSON")
                 .into(),
         };
-        let response = timeout(REQUEST_TIMEOUT, Box::pin(client.execute(request))).await;
+        // A copy takes as long as the Raft log is large. Keepalives still detect a lost node.
+        let is_copy = matches!(instruction, Instruction::Stop { keep_in: Some(_), .. });
+        let time_limit = if is_copy { Duration::MAX } else { REQUEST_TIMEOUT };
+        let response = timeout(time_limit, Box::pin(client.execute(request))).await;
         let timed_out = |_| Status::unavailable(format!("no response within {REQUEST_TIMEOUT:?}"));
         Ok(response.map_err(timed_out)??.into_inner().result)
     }

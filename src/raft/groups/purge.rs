@@ -87,7 +87,17 @@ impl Group {
             let min_matched =
                 responsive_peers.map(|(_, matched)| index(*matched)).min().unwrap_or(u64::MAX);
             // Keep expired entries that a responsive member lacks, up to the limit for lagging.
-            last_expired.min(min_matched).max(last_expired_for_lagging).min(purge_limit)
+            // Without that limit, the log would fill the disk, and its index the memory.
+            let up_to =
+                last_expired.min(min_matched).max(last_expired_for_lagging).min(purge_limit);
+            if up_to > min_matched.max(index(metrics.purged)) {
+                tracing::warn!(
+                    shard = %self.id,
+                    "purging Raft log entries that a lagging replica lacks; if it keeps receiving \
+                     snapshots, raise --raft-log-retention-size"
+                );
+            }
+            up_to
         };
         (up_to > index(metrics.purged)).then_some(up_to)
     }

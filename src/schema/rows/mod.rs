@@ -655,9 +655,21 @@ pub struct BulkProgress {
     pub not_found: u64,
     pub too_late: u64,
     pub rejected: u64,
+    /// `None` until the first page has shown that there are more.
+    pub count: Option<BulkCount>,
     /// Why the change failed or is stalled; otherwise empty.
     pub error: String,
+    /// Since when every turn has ended with an error.
+    pub stalled_since_ms: Option<InstantMs>,
     pub test_field: TestField,
+}
+
+/// A count of the items, which runs ahead of a bulk change to estimate how far it is.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BulkCount {
+    /// Page cursor for the next page to count; empty once the count is complete.
+    pub cursor: String,
+    pub items: u64,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -972,13 +984,16 @@ pub struct SlotsRow {
     pub last_migration: u64,
     /// The migration in progress, if any.
     pub migration: Option<MigrationRow>,
+    /// During a rebalance, the number of slots that had to move when it began. `None` once it has
+    /// ended or was cancelled. No migration begins then.
+    pub rebalance_slots: Option<u16>,
 }
 
 impl SlotsRow {
     /// A slot map with no migrations yet.
     pub fn initial(slots: &Slots, shards: u16) -> Self {
         let ranges = slots.ranges().iter().map(|range| (range.first, range.shard)).collect();
-        Self { shards, ranges, last_migration: 0, migration: None }
+        Self { shards, ranges, last_migration: 0, migration: None, rebalance_slots: None }
     }
 
     pub fn slots(&self) -> Result<Slots, StoreError> {

@@ -22,6 +22,7 @@ use boomerang_cluster::verify::verify;
 use boomerang_cluster::{ControlError, PlacementControl, PlacementRow, RequestError};
 use boomerang_core::{GroupId, Invalid, SHARDS_MAX, ShardId};
 use boomerang_raft::digest::{Digest, RangeDigest};
+use boomerang_schema::keys::Key;
 use boomerang_shard::AdminAction;
 use boomerang_wire::peer::{GroupStatus, NodeStatus};
 use boomerang_wire::problems::Code;
@@ -162,6 +163,14 @@ async fn handle(
             rebalance(&service.node, session, params.shards).await?;
             Ok(None)
         }
+        Some(Action::RebalanceStatus(_)) => {
+            Ok(Some(Body::RebalanceStatus(rebalance_status(&service.node)?)))
+        }
+        Some(Action::CancelRebalance(_)) => {
+            let cancel = AdminAction::CancelRebalance;
+            administer(&service.node, session, cancel, "cluster.cancel_rebalance", "", "").await?;
+            Ok(None)
+        }
         Some(Action::Drain(params)) => {
             service.control.require_etcd()?.drain(params.node_id).await?;
             audit_node(service, session, "node.drain", params.node_id).await;
@@ -276,6 +285,31 @@ async fn rebalance(node: &Node, session: &Session, shards: u32) -> Result<(), Pr
     .await
 }
 
+/// Runs on the leader of the system shard, which coordinates the migrations.
+fn rebalance_status(node: &Node) -> Result<proto::RebalanceStatus, Problem> {
+    use proto::rebalance_status::State;
+    let Some(row) = Key::slots().read(&node.store)? else {
+        let shards = node.proposer.slots().initial_shards().into();
+        return Ok(proto::RebalanceStatus { shards, ..Default::default() });
+    };
+    let slots_left = row.slots()?.slots_to_move(row.shards);
+    let state = match row.rebalance_slots {
+        Some(_) => State::Moving,
+        None if row.migration.is_some() => State::Cancelling,
+        None if slots_left > 0 => State::Cancelled,
+        None => State::Balanced,
+    };
+    let report = node.cluster.migration_report().read().clone();
+    Ok(proto::RebalanceStatus {
+        state: state.into(),
+        shards: row.shards.into(),
+        slots_left: slots_left.into(),
+        slots_moved: row.rebalance_slots.unwrap_or(0).saturating_sub(slots_left).into(),
+        rows_copied: report.rows_copied,
+        problem: report.problem,
+    })
+}
+
 /// The cursor of the next range, if every replica has sent the same digest.
 fn next_range(digests: &ReplicaDigests) -> Option<String> {
     let mut found = digests.iter().map(|(_, _, digest)| digest.as_ref().ok());
@@ -306,8 +340,10 @@ fn verdict_to_proto(
             ..Default::default()
         },
     };
+    let found = verdict.iter().flatten().filter_map(|(_, _, digest)| digest.as_ref().ok());
     proto::ReplicaComparison {
         group: group.0.into(),
+        size_left: found.map(|range| range.size_left).max().unwrap_or(0),
         next: verdict.as_ref().ok().and_then(next_range).unwrap_or_default(),
         failed: verdict.as_ref().err().map(ToString::to_string).unwrap_or_default(),
         replicas: verdict.into_iter().flatten().map(replica).collect(),

@@ -73,6 +73,7 @@ pub(crate) async fn administer(
         // These actions never produce `Reply::NotFound`.
         AdminAction::Upgrade(_)
         | AdminAction::SetShardCount(..)
+        | AdminAction::CancelRebalance
         | AdminAction::Destination(_)
         | AdminAction::PutFeed(..)
         | AdminAction::PutQuota(..)

@@ -15,6 +15,7 @@ use boomerang_store::Store;
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::{ClockRepair, RepairClock};
 use futures::future::try_join_all;
+use serde::{Deserialize, Serialize};
 
 use crate::audit::{AuditService, caller_entry, record};
 use crate::auth::sessions::Session;
@@ -27,116 +28,158 @@ const AHEAD_MS_MIN: u64 = 1_000;
 /// Maximum tasks per index scan, and therefore per Raft log entry.
 const BATCH_TASKS_MAX: usize = 1_000;
 
-/// Rewinds the shard's time to this node's clock. That clock can be trusted: this node leads the
-/// shard, and a node leads only while its clock agrees with those of its peers.
+/// A scan that a repair performs, in order.
+#[derive(Clone, Copy, Serialize, Deserialize)]
+enum Step {
+    /// Tasks due up to the dispatch watermark may be in flight. Lowering the watermark would lose
+    /// that information, so those tasks are marked first. They lie in two ranges of the due-time
+    /// index: tasks due between the new and the old watermark (even numbers), and paused tasks
+    /// (odd numbers). Both are scanned twice, because a task that is paused or resumed during a
+    /// pass moves between the ranges and can be missed in both. New tasks need no mark: while this
+    /// node leads, nothing is dispatched before it is due by this node's clock.
+    Mark(u8),
+    RewindJobs,
+    Replan,
+}
+
+const LAST_MARK_STEP: u8 = 3;
+
+/// The state of a repair, which the caller passes from one request to the next.
+#[derive(Serialize, Deserialize)]
+struct Cursor {
+    step: Step,
+    /// The key at which the step's scan continues. `None` at its start.
+    position: Option<Vec<u8>>,
+    /// The result of [`term_and_migration`] at the start, if the time needs rewinding.
+    term_and_migration: Option<(u64, u64)>,
+    ahead_ms: u64,
+    possibly_in_flight: u64,
+}
+
+/// Performs one batch of the work to rewind the shard's time to this node's clock. That clock can
+/// be trusted: this node leads the shard, and a node leads only while its clock agrees with those
+/// of its peers.
 pub(crate) async fn repair(
     service: &AuditService,
     session: &Session,
     group: GroupId,
     request: &RepairClock,
 ) -> Result<ClockRepair, Problem> {
-    if service.node.clock.as_held().is_some() {
+    let node = &*service.node;
+    if node.clock.as_held().is_some() {
         let text = format!("the node does not trust the system clock. {HELD_CLOCK_ADVICE}");
         return Err(Problem::new(Code::Conflict, text));
     }
-    let meta = service.node.shard_meta(group)?;
-    let now_ms = service.node.clock.now_ms();
-    let ahead_ms = meta.now_ms.saturating_sub(now_ms);
-    let mut report = ClockRepair { group: group.0.into(), ahead_ms, ..Default::default() };
+    let ahead_ms = node.shard_meta(group)?.now_ms.saturating_sub(node.clock.now_ms());
     if request.dry_run {
-        return Ok(report);
+        return Ok(ClockRepair { group: group.0.into(), ahead_ms, ..Default::default() });
     }
-    if ahead_ms < AHEAD_MS_MIN {
-        // An earlier repair may have been interrupted after it rewound the time but before it
-        // replanned the recurring tasks.
-        return replan(&service.node, group).await.map(|()| report);
-    }
-    let initial_term_and_migration = term_and_migration(&service.node, group)?;
-    // Tasks due up to the dispatch watermark may be in flight. Lowering the watermark would lose
-    // that information, so mark those tasks first. They lie in two ranges of the due-time index:
-    // tasks due between the new and the old watermark, and paused tasks. Scan twice, because a task
-    // that is paused or resumed during a pass moves between the ranges and can be missed in both.
-    // New tasks need no mark: while this node leads, nothing is dispatched before it is due by this
-    // node's clock.
-    for _ in 0..2 {
-        let new_watermark_ms = service.node.clock.now_ms() + WATERMARK_AHEAD_MS;
-        let between_watermarks = table::DueIndex::range(group)
-            .at_least(new_watermark_ms)
-            .below(meta.watermark_ms.saturating_add(1));
-        let paused = table::DueIndex::range(group).at_least(NEVER);
-        for mut range in [between_watermarks, paused] {
-            while !range.is_empty() {
-                let tasks = scan_batch(&service.node, &mut range, move |store, id, _| {
-                    // A watermark due time of 0 means that the task is already marked.
-                    let covered = 1..=meta.watermark_ms;
-                    let task = read_task(store, group, id)?;
-                    Ok(task.is_some_and(|(_, cursor)| covered.contains(&cursor.watermark_due_ms())))
-                })
-                .await?;
-                report.possibly_in_flight += tasks.len() as u64;
-                if !tasks.is_empty() {
-                    propose_rewind(
-                        &service.node,
-                        group,
-                        RewindClock { maybe_in_flight: tasks, to: None },
-                    )
-                    .await?;
-                }
-            }
+    let mut cursor = if request.cursor.is_empty() {
+        // If the time is correct, an earlier repair may have been interrupted after it rewound it.
+        let (step, term_and_migration) = match ahead_ms < AHEAD_MS_MIN {
+            true => (Step::RewindJobs, None),
+            false => (Step::Mark(0), Some(term_and_migration(node, group)?)),
+        };
+        Cursor { step, position: None, term_and_migration, ahead_ms, possibly_in_flight: 0 }
+    } else {
+        serde_json::from_str(&request.cursor)
+            .map_err(|_| Problem::invalid("cursor", "must be the `next` of the previous result"))?
+    };
+    let needs_rewind = cursor.term_and_migration.is_some();
+    let position = cursor.position.take().map(Key::from_stored);
+    let position = match cursor.step {
+        Step::Mark(number) => mark(node, group, number, position, &mut cursor).await?,
+        Step::RewindJobs => rewind_jobs(node, group, position, needs_rewind).await?,
+        Step::Replan => replan(node, group, position).await?,
+    };
+    cursor.position = position.map(Key::into_bytes);
+    let next_step = match cursor.step {
+        step if cursor.position.is_some() => Some(step),
+        Step::Mark(LAST_MARK_STEP..) => {
+            let now_ms = node.clock.now_ms();
+            let to = Some(ShardClock { now_ms, watermark_ms: now_ms + WATERMARK_AHEAD_MS });
+            propose_rewind(node, group, RewindClock { maybe_in_flight: Vec::new(), to }).await?;
+            let subject = format!("shard {group}");
+            let note = format!("rewound by {ahead_ms} ms");
+            record(service, caller_entry(&session.caller, "clock.repair", subject, note)).await;
+            Some(Step::RewindJobs)
         }
+        Step::Mark(number) => Some(Step::Mark(number + 1)),
+        Step::RewindJobs => Some(Step::Replan),
+        Step::Replan => None,
+    };
+    Ok(ClockRepair {
+        group: group.0.into(),
+        ahead_ms: cursor.ahead_ms,
+        repaired: needs_rewind && !matches!(next_step, Some(Step::Mark(_))),
+        possibly_in_flight: cursor.possibly_in_flight,
+        next: next_step.map_or_else(String::new, |step| {
+            serde_json::to_string(&Cursor { step, ..cursor }).expect("a cursor serializes to JSON")
+        }),
+    })
+}
+
+/// Handles one batch of [`Step::Mark`]. Returns where to continue, if any tasks remain.
+async fn mark(
+    node: &Node,
+    group: GroupId,
+    step: u8,
+    position: Option<Key>,
+    cursor: &mut Cursor,
+) -> Result<Option<Key>, Problem> {
+    let watermark_ms = node.shard_meta(group)?.watermark_ms;
+    let range = match step % 2 {
+        0 => table::DueIndex::range(group)
+            .at_least(node.clock.now_ms() + WATERMARK_AHEAD_MS)
+            .below(watermark_ms.saturating_add(1)),
+        _ => table::DueIndex::range(group).at_least(NEVER),
+    };
+    let (tasks, next) = scan_batch(node, range, position, move |store, id, _| {
+        // A watermark due time of 0 means that the task is already marked.
+        let covered = 1..=watermark_ms;
+        let task = read_task(store, group, id)?;
+        Ok(task.is_some_and(|(_, cursor)| covered.contains(&cursor.watermark_due_ms())))
+    })
+    .await?;
+    cursor.possibly_in_flight = cursor.possibly_in_flight.saturating_add(tasks.len() as u64);
+    if !tasks.is_empty() {
+        propose_rewind(node, group, RewindClock { maybe_in_flight: tasks, to: None }).await?;
     }
     // The marks are incomplete if the leader changed or slots migrated during the scan. Another
     // leader may have dispatched tasks according to its own clock, and migrated tasks may have been
     // dispatched according to their source shard's time.
-    if term_and_migration(&service.node, group)? != initial_term_and_migration {
+    if Some(term_and_migration(node, group)?) != cursor.term_and_migration {
         let text = "the leader changed or slots migrated during the repair; the time was not \
                     rewound, try again";
         return Err(Problem::new(Code::Conflict, text));
     }
-    let now_ms = service.node.clock.now_ms();
-    let to = Some(ShardClock { now_ms, watermark_ms: now_ms + WATERMARK_AHEAD_MS });
-    propose_rewind(&service.node, group, RewindClock { maybe_in_flight: Vec::new(), to }).await?;
-    report.repaired = true;
-    record(
-        service,
-        caller_entry(
-            &session.caller,
-            "clock.repair",
-            format!("shard {group}"),
-            format!("rewound by {ahead_ms} ms"),
-        ),
-    )
-    .await;
-    rewind_jobs(&service.node, group).await?;
-    replan(&service.node, group).await?;
-    Ok(report)
+    Ok(next)
 }
 
 /// Recomputes the next due time of each recurring task that the skewed clock advanced, starting
 /// from the current time. Also makes the internal tasks of jobs due, if that clock created them.
-async fn replan(node: &Node, group: GroupId) -> Result<(), Problem> {
+/// Handles one batch, and returns where to continue, if any tasks remain.
+async fn replan(
+    node: &Node,
+    group: GroupId,
+    position: Option<Key>,
+) -> Result<Option<Key>, Problem> {
     let now_ms = node.clock.now_ms();
-    let mut range = table::DueIndex::range(group).at_least(now_ms);
-    while !range.is_empty() {
-        let tasks = scan_batch(node, &mut range, move |store, id, row| {
-            let may_be_ahead = row.recurring || id.created_at() > now_ms;
-            let found = if may_be_ahead { read_task(store, group, id)? } else { None };
-            Ok(found.is_some_and(|(task, cursor)| is_ahead(id, &task, &cursor, now_ms)))
-        })
-        .await?;
-        try_join_all(
-            tasks.into_iter().map(|id| {
-                node.proposer.submit_and_wait(group, Proposal::Plain(Request::Replan(id)))
-            }),
-        )
-        .await?;
-    }
-    Ok(())
+    let range = table::DueIndex::range(group).at_least(now_ms);
+    let (tasks, next) = scan_batch(node, range, position, move |store, id, row| {
+        let may_be_ahead = row.recurring || id.created_at() > now_ms;
+        let found = if may_be_ahead { read_task(store, group, id)? } else { None };
+        Ok(found.is_some_and(|(task, cursor)| is_ahead(id, &task, &cursor, now_ms)))
+    })
+    .await?;
+    let replan = |id| node.proposer.submit_and_wait(group, Proposal::Plain(Request::Replan(id)));
+    try_join_all(tasks.into_iter().map(replan)).await?;
+    Ok(next)
 }
 
 /// Returns the term in which this node leads the shard, and the number of the last slot migration.
 /// Fails during a migration.
-fn term_and_migration(node: &Node, group: GroupId) -> Result<(Option<u64>, u64), Problem> {
+fn term_and_migration(node: &Node, group: GroupId) -> Result<(u64, u64), Problem> {
     let slots = Key::slots().read(&node.store)?;
     if slots.as_ref().is_some_and(|row| row.migration.is_some()) {
         let text = "slots are migrating between shards and carry their shard's time with them; \
@@ -144,6 +187,7 @@ fn term_and_migration(node: &Node, group: GroupId) -> Result<(Option<u64>, u64),
         return Err(Problem::new(Code::Conflict, text));
     }
     let term = node.cluster.groups().get(group).and_then(|group| group.leads(Duration::ZERO));
+    let term = term.ok_or_else(|| node.router.not_leader(group))?;
     Ok((term, slots.map_or(0, |row| row.last_migration)))
 }
 
@@ -152,27 +196,28 @@ async fn propose_rewind(node: &Node, group: GroupId, rewind: RewindClock) -> Res
     Ok(())
 }
 
-/// Removes the last [`BATCH_TASKS_MAX`] rows from `range`, and returns those of their tasks that
-/// satisfy `predicate`.
+/// Reads the last [`BATCH_TASKS_MAX`] rows of `range` before `position`. Returns those of their
+/// tasks that satisfy `predicate`, and the next position if rows may remain.
 async fn scan_batch(
     node: &Node,
-    range: &mut KeyRange<table::DueIndex>,
+    mut range: KeyRange<table::DueIndex>,
+    position: Option<Key>,
     predicate: impl Fn(&Store, ItemId, DueIndexRow) -> Result<bool, StoreError> + Send + 'static,
-) -> Result<Vec<ItemId>, StoreError> {
+) -> Result<(Vec<ItemId>, Option<Key>), StoreError> {
     let store = node.store.clone();
-    let mut rest = range.clone();
+    if let Some(position) = position {
+        range = range.end_before(position);
+    }
     let read = blocking::spawn(move || {
         let mut tasks = Vec::new();
-        for (key, row) in rest.scan_back(&store, BATCH_TASKS_MAX)? {
+        for (key, row) in range.scan_back(&store, BATCH_TASKS_MAX)? {
             if predicate(&store, key.id, row)? {
                 tasks.push(key.id);
             }
         }
-        Ok::<_, StoreError>((tasks, rest))
+        Ok((tasks, (!range.is_empty()).then_some(range.until)))
     });
-    let (tasks, rest) = read.await.expect("the index scan does not panic")?;
-    *range = rest;
-    Ok(tasks)
+    read.await.expect("the index scan does not panic")
 }
 
 #[cfg(test)]
@@ -184,7 +229,7 @@ mod tests {
     use boomerang_wire::convert::timetable_to;
     use boomerang_wire::proto::cluster_request::Action;
     use boomerang_wire::proto::cluster_response::Body;
-    use boomerang_wire::proto::{ClusterRequest, Task};
+    use boomerang_wire::proto::{ClusterRequest, CreateJobsRequest, NewJob, Task};
 
     use super::*;
     use crate::test_util::{HOUR_MS, TestNode, assert_problem, local_task};
@@ -193,16 +238,63 @@ mod tests {
     const GROUP: GroupId = GroupId(1);
 
     fn repair_request(group: GroupId, dry_run: bool) -> ClusterRequest {
-        ClusterRequest {
-            action: Some(Action::RepairClock(RepairClock { group: group.0.into(), dry_run })),
+        let request = RepairClock { group: group.0.into(), dry_run, cursor: String::new() };
+        ClusterRequest { action: Some(Action::RepairClock(request)) }
+    }
+
+    async fn send(fixture: &TestNode, dry_run: bool, cursor: &str) -> Result<ClockRepair, Problem> {
+        let request = RepairClock { group: GROUP.0.into(), dry_run, cursor: cursor.into() };
+        let request = ClusterRequest { action: Some(Action::RepairClock(request)) };
+        match fixture.call(&fixture.admin(), request).await?.body {
+            Some(Body::ClockRepair(repair)) => Ok(repair),
+            body => panic!("expected a clock repair report, got {body:?}"),
         }
     }
 
     async fn run_repair(fixture: &TestNode, dry_run: bool) -> ClockRepair {
-        match fixture.call(&fixture.admin(), repair_request(GROUP, dry_run)).await.unwrap().body {
-            Some(Body::ClockRepair(repair)) => repair,
-            body => panic!("expected a clock repair report, got {body:?}"),
+        let mut report = send(fixture, dry_run, "").await.unwrap();
+        while !report.next.is_empty() {
+            report = send(fixture, dry_run, &report.next).await.unwrap();
         }
+        report
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn repair_does_not_continue_after_a_leader_change_or_migration() {
+        let fixture = TestNode::start().await;
+        fixture.advance_shard_time(2 * HOUR_MS).await;
+        let first = send(&fixture, false, "").await.unwrap();
+        assert!(!first.repaired && !first.next.is_empty(), "{first:?}");
+        for index in 0..2 {
+            let mut cursor: serde_json::Value = serde_json::from_str(&first.next).unwrap();
+            cursor["term_and_migration"][index] = 99.into();
+            let problem = send(&fixture, false, &cursor.to_string()).await.unwrap_err();
+            assert_problem("stale cursor", &problem, Code::Conflict, "was not rewound");
+        }
+        let problem = send(&fixture, false, "x").await.unwrap_err();
+        assert_problem("malformed cursor", &problem, Code::InvalidRequest, "cursor");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn repair_rewinds_the_jobs_that_an_interrupted_repair_has_left() {
+        let fixture = TestNode::start().await.with_all_shards().await;
+        let submit = async || {
+            let jobs = vec![NewJob::default()];
+            let request = CreateJobsRequest { queue: fixture.local_queue(), jobs };
+            fixture.call(&fixture.client(), request).await.unwrap().jobs.remove(0).job_id
+        };
+        fixture.advance_shard_time(2 * HOUR_MS).await;
+        let key = Key::job(GROUP, submit().await.parse::<ItemId>().unwrap());
+        let is_due = || {
+            key.read(&fixture.node.store).unwrap().unwrap().due_ms <= fixture.node.clock.now_ms()
+        };
+        let now_ms = fixture.node.clock.now_ms();
+        let to = Some(ShardClock { now_ms, watermark_ms: now_ms + WATERMARK_AHEAD_MS });
+        let rewind = RewindClock { maybe_in_flight: Vec::new(), to };
+        propose_rewind(&fixture.node, GROUP, rewind).await.unwrap();
+        assert!(!is_due());
+        assert!(!run_repair(&fixture, false).await.repaired);
+        assert!(is_due());
     }
 
     #[tokio::test(start_paused = true)]

@@ -69,15 +69,16 @@ pub(super) async fn resume(
         return Ok(DeliveryResumed { was_paused: true, overdue: overdue.into() });
     }
     // The shard was not paused. But one that was added after the restore becomes paused when its
-    // first slots arrive. Read the metadata last, in case they arrive between the reads.
+    // first copy begins. Read the metadata last, in case it begins between the reads.
     let slots = Key::slots().read(&node.store)?;
     let is_migration_target = slots
         .and_then(|row| row.migration)
         .is_some_and(|migration| group.shard() == Some(migration.slot_move.to));
-    let awaits_first_slots =
-        is_migration_target && node.proposer.slots().owned(group)?.iter().next().is_none();
+    let has_imported = Key::owned(group).read(&node.store)?.is_some_and(|row| row.last_import > 0);
+    let awaits_first_copy =
+        is_migration_target && !has_imported && node.proposer.slots().owned(group)?.is_empty();
     let meta = node.shard_meta(group)?;
-    if meta.is_paused() || (awaits_first_slots && meta.restore.is_none()) {
+    if meta.is_paused() || (awaits_first_copy && meta.restore.is_none()) {
         let text = "slots that may be paused are migrating to this new shard; try again";
         return Err(Problem::new(Code::Conflict, text));
     }

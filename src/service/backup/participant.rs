@@ -4,13 +4,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use boomerang_base::budget::{Holder, Tenant};
-use boomerang_core::GroupId;
 use boomerang_core::locks::Mutex;
+use boomerang_core::{GroupId, JobState};
 use boomerang_dispatch::propose::barrier::WriteBarrier;
 use boomerang_faults::Fault;
 use boomerang_raft::Group;
-use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
+use boomerang_schema::rows::jobs::PartitionRow;
+use boomerang_schema::table::StateKey;
+use boomerang_schema::{StoreError, codec};
 use boomerang_store::snapshot::Snapshot;
 use boomerang_wire::peer::backup_step_request::Step;
 use boomerang_wire::peer::{BackupStepRequest, BackupStepResponse, DrainGroups};
@@ -138,7 +140,7 @@ impl Participant {
         if !pinned.positions.iter().any(|position| position.group == group) {
             return Err(unknown_group(read.group));
         }
-        let (mut from, until) = Key::group_range(group);
+        let (mut from, _) = Key::group_range(group);
         if !read.after.is_empty() {
             if !read.after.starts_with(from.as_ref()) {
                 return Err(Problem::invalid("after", format!("not a cursor of shard {group}")));
@@ -147,20 +149,44 @@ impl Participant {
             from = Key::from_stored(read.after.to_vec()).join(&[0]);
         }
         let permit = self.read_permits.clone().acquire_owned().await;
-        let read_page = move || {
+        let read = move || {
             // Held here, because a running read continues even if its caller has gone.
             let _permit = permit;
-            pinned.snapshot.page(&from, &until, PAGE_BYTES).map_err(|error| {
+            read_page(&pinned.snapshot, group, &from).map_err(|error| {
                 tracing::error!(shard = %group, %error, "cannot read backup page");
                 Problem::new(Code::Failed, format!("cannot read shard {group}: {error}"))
             })
         };
         let holder = Holder { tenant: Tenant::Administrators, client: 0 };
-        let page = self.node.read_within(holder, READER_WAIT_MAX, read_page).await?;
-        let next = page.resume_after.unwrap_or_default().into();
-        let page = Some(BackupPage { rows: page.rows.into(), next });
-        Ok(BackupStepResponse { page, ..Default::default() })
+        let page = self.node.read_within(holder, READER_WAIT_MAX, read).await?;
+        Ok(BackupStepResponse { page: Some(page), ..Default::default() })
     }
+}
+
+/// Also counts the page's jobs and schedules, for which a shard has no counter.
+fn read_page(snapshot: &Snapshot, group: GroupId, from: &Key) -> Result<BackupPage, StoreError> {
+    let (_, until) = Key::group_range(group);
+    let rows = snapshot.page(from, &until, PAGE_BYTES)?;
+    let mut page = BackupPage::default();
+    // During a migration, two shards have the same rows.
+    let owned = Key::owned(group).read(snapshot)?;
+    let is_owned = |slot| owned.as_ref().is_none_or(|owned| owned.slots.contains(slot));
+    for (key, value) in rows.decode() {
+        match StateKey::parse(key) {
+            Some((_, StateKey::QueuePartition(key))) if is_owned(key.partition.slot) => {
+                let PartitionRow { counts, .. } = codec::decode(value)?;
+                page.jobs +=
+                    counts[JobState::Waiting as usize] + counts[JobState::Running as usize];
+            }
+            Some((_, StateKey::Schedule(key))) if is_owned(key.name.slot()) => page.schedules += 1,
+            _ => {}
+        }
+    }
+    if let Some(last_key) = rows.resume_after {
+        page.size_left = snapshot.approximate_size(&Key::from_stored(last_key.clone()), &until);
+        page.next = last_key.into();
+    }
+    Ok(BackupPage { rows: rows.rows.into(), ..page })
 }
 
 pub(super) fn unknown_group(group: u32) -> Problem {
@@ -245,10 +271,13 @@ fn describe(node: &Node, pinned: &PinnedGroups) -> Result<BackupStepResponse, St
     for &LogPosition { group, .. } in &pinned.positions {
         let meta = Key::shard_meta(group).read(rows)?.unwrap_or_default();
         response.format = response.format.max(u32::from(meta.format.0));
+        let (first, end) = Key::group_range(group);
         response.shards.push(BackupShard {
             group: group.0.into(),
             tasks: meta.pending,
             dead_letters: meta.dead_letters,
+            runs: meta.active_runs,
+            size: rows.approximate_size(&first, &end),
         });
         if group == GroupId::SYSTEM {
             let slots = Key::slots().read(rows)?;

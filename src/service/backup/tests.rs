@@ -3,17 +3,19 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use boomerang_core::GroupId;
+use boomerang_core::timetable::Timetable;
 use boomerang_dispatch::propose::Proposal;
 use boomerang_faults::Fault;
 use boomerang_raft::identity::ClusterId;
 use boomerang_shard::{AdminAction, Administer, Request};
+use boomerang_wire::convert::timetable_to;
 use boomerang_wire::peer::backup_step_request::Step as PeerStep;
 use boomerang_wire::peer::{BackupStepRequest, DrainGroups};
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::backup_request::Step;
 use boomerang_wire::proto::{
-    BackupPage, BackupRequest, BackupResponse, BackupSnapshot, BeginBackup, EndBackup,
-    ListAuditRequest, ReadBackup, Status, Task,
+    BackupPage, BackupRequest, BackupResponse, BackupSnapshot, BeginBackup, CreateJobsRequest,
+    EndBackup, ListAuditRequest, ReadBackup, Status, Task,
 };
 use bytes::Bytes;
 use tokio::time::{Instant, sleep};
@@ -150,6 +152,23 @@ async fn backup_holds_exactly_the_writes_before_begin() {
     assert_problem("another shard's cursor", &problem, Code::InvalidRequest, "after: ");
     let problem = read(&node, snapshot.handle, 3, Bytes::new()).await.unwrap_err();
     assert_problem("unknown group", &problem, Code::InvalidRequest, "group: 3");
+}
+
+#[tokio::test(start_paused = true)]
+async fn pages_count_unfinished_jobs_and_schedules() {
+    let node = single_node().await;
+    let jobs = CreateJobsRequest { queue: "q".into(), jobs: vec![Default::default(); 3] };
+    node.call(&node.admin(), jobs).await.unwrap();
+    let timetable = Some(timetable_to(&Timetable::cron("0 * * * *")).into());
+    let schedule = Task { name: "hourly".into(), schedule: true, timetable, ..Task::default() };
+    node.call(&node.client(), schedule).await.unwrap();
+    let snapshot = begin(&node).await.unwrap();
+    let mut counts = (0, 0);
+    for shard in &snapshot.shards {
+        let page = read(&node, snapshot.handle, shard.group, Bytes::new()).await.unwrap();
+        counts = (counts.0 + page.jobs, counts.1 + page.schedules);
+    }
+    assert_eq!(counts, (3, 1));
 }
 
 #[tokio::test(start_paused = true)]

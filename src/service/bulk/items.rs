@@ -57,9 +57,13 @@ impl Items<'_> {
         })
     }
 
-    /// Lists the page at the change's cursor. Returns the IDs of the items that need changing, and
-    /// the next cursor.
-    pub async fn list_page(&self) -> Result<(Vec<String>, String), Problem> {
+    /// Lists the page at `cursor`, which follows `found` items. Returns the IDs of the items that
+    /// need changing, and the next cursor.
+    pub async fn list_page(
+        &self,
+        cursor: &str,
+        found: u64,
+    ) -> Result<(Vec<String>, String), Problem> {
         let BulkChange { spec, progress, started_ms, .. } = self.change;
         if restarts_items(spec.action) && !spec.dry_run {
             let elapsed_ms = self.node.clock.now_ms().saturating_sub(*started_ms);
@@ -68,7 +72,7 @@ impl Items<'_> {
             }
         }
         let limit = ITEMS_PER_TURN;
-        let next_token = progress.cursor.clone();
+        let next_token = cursor.to_owned();
         match spec.resource {
             BulkResource::Tasks => {
                 let filter: ListTasksRequest = self.filter()?;
@@ -97,7 +101,7 @@ impl Items<'_> {
                 let runs = page.runs.into_iter().filter(|run| self.selects_run(run));
                 Ok((runs.map(|run| run.run_id).collect(), page.next_token))
             }
-            BulkResource::DeadLetters => self.list_dead_letters(next_token).await,
+            BulkResource::DeadLetters => self.list_dead_letters(next_token, found).await,
         }
     }
 
@@ -105,6 +109,7 @@ impl Items<'_> {
     async fn list_dead_letters(
         &self,
         next_token: String,
+        found: u64,
     ) -> Result<(Vec<String>, String), Problem> {
         let mut request: ListDeadLettersRequest = self.filter()?;
         let filter = request.filter.get_or_insert_default();
@@ -114,7 +119,7 @@ impl Items<'_> {
         }
         let remaining = match request.limit {
             0 => u64::MAX,
-            limit => u64::from(limit).saturating_sub(self.change.progress.found),
+            limit => u64::from(limit).saturating_sub(found),
         };
         if remaining == 0 {
             return Ok((Vec::new(), String::new()));

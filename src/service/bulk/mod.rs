@@ -32,8 +32,8 @@ use crate::problem::Problem;
 use crate::scan::invalid_page_token;
 use crate::tasks::control::TRIGGER_KEY_TTL_MS;
 
-/// Age at which a running change fails. It is well below the TTL of a trigger's idempotency key,
-/// so a change that repeats a page of tasks cannot trigger one twice.
+/// How long a change may be stalled before it fails, and how long a trigger may run at all. It is
+/// well below the TTL of a trigger's idempotency key, so a repeated page triggers no task twice.
 pub(crate) const RUNNING_MS_MAX: u64 = TRIGGER_KEY_TTL_MS / 2;
 /// Maximum number of owners whose changes are returned in one page.
 const OWNERS_PER_PAGE: usize = 32;
@@ -120,6 +120,8 @@ pub(crate) fn find_change(
 
 pub(crate) fn to_proto(owner: Owner, change: BulkChange) -> proto::BulkChange {
     let BulkChange { number, spec, client, started_ms, updated_ms, progress, .. } = change;
+    let count = progress.count.as_ref().filter(|count| count.cursor.is_empty());
+    let expected = count.map(|count| count.items.max(progress.found));
     let BulkProgress { state, found, done, not_found, too_late, rejected, error, .. } = progress;
     let action = match spec.action {
         BulkAction::Cancel => Action::Cancel,
@@ -157,6 +159,7 @@ pub(crate) fn to_proto(owner: Owner, change: BulkChange) -> proto::BulkChange {
         updated_ms,
         error,
         resource: resource.into(),
+        expected,
     }
 }
 

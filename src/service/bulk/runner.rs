@@ -7,6 +7,9 @@
 //! items that ended after the change started. However, the counts may omit the items on that page
 //! that the old leader had already changed.
 //!
+//! Until all items are counted, a turn also counts a few pages ahead, so that the change can tell
+//! how far it is without starting later.
+//!
 //! Namespaces are served round-robin, one turn each, and so are the clients within a namespace. A
 //! client's changes run in the order in which they were started.
 
@@ -16,7 +19,7 @@ use std::time::Duration;
 use boomerang_base::blocking;
 use boomerang_core::{ClientLimits, GroupId, InstantMs, Owner, Permission};
 use boomerang_schema::rows::{
-    BulkAction, BulkChange, BulkProgress, BulkResource, BulkRow, BulkState,
+    BulkAction, BulkChange, BulkCount, BulkProgress, BulkResource, BulkRow, BulkState,
 };
 use boomerang_shard::BulkUpdate;
 use boomerang_wire::problems::Code;
@@ -30,6 +33,8 @@ use crate::problem::Problem;
 /// Backoff before a page is retried after a transient error. Also the longest that a new leader
 /// takes to notice pending changes.
 const POLL_INTERVAL_MS: u64 = 500;
+/// The most pages that a turn counts.
+const COUNTED_PAGES_PER_TURN: usize = 8;
 /// How long a change stays listed after it has finished.
 const RETENTION_MS: u64 = 24 * 3_600_000;
 
@@ -107,21 +112,48 @@ async fn run_turn(service: &Service, term: u64, owner: Owner, change: &BulkChang
     let mut progress = BulkProgress {
         updates: change.progress.updates + 1,
         error: String::new(),
+        stalled_since_ms: None,
         ..change.progress.clone()
     };
     let page = async {
         let session = owner_session(service, owner, change)?;
         let items = Items { node: &service.node, term, session, change };
-        process_page(&items, &mut progress).await
+        let cursor = process_page(&items, &mut progress).await?;
+        if !cursor.is_empty() && !change.spec.dry_run {
+            let first = || BulkCount { cursor: cursor.clone(), items: progress.found };
+            count_ahead(&items, progress.count.get_or_insert_with(first)).await;
+        }
+        Ok(cursor)
     };
-    match page.await {
+    let result: Result<String, Problem> = page.await;
+    let now_ms = service.node.clock.now_ms();
+    let stalled_since_ms = change.progress.stalled_since_ms.unwrap_or(now_ms);
+    match result {
         Ok(cursor) if cursor.is_empty() && needs_second_pass(change) => {
             BulkProgress { cursor, is_second_pass: true, ..progress }
         }
         Ok(cursor) if cursor.is_empty() => BulkProgress { state: BulkState::Done, ..progress },
         Ok(cursor) => BulkProgress { cursor, ..progress },
-        Err(problem) if is_transient(&problem) => BulkProgress { error: problem.text, ..progress },
+        Err(problem) if is_transient(&problem) && now_ms <= stalled_since_ms + RUNNING_MS_MAX => {
+            BulkProgress {
+                error: problem.text,
+                stalled_since_ms: Some(stalled_since_ms),
+                ..progress
+            }
+        }
         Err(problem) => BulkProgress { state: BulkState::Failed, error: problem.text, ..progress },
+    }
+}
+
+/// After an error, the next turn counts the page again.
+async fn count_ahead(items: &Items<'_>, count: &mut BulkCount) {
+    for _ in 0..COUNTED_PAGES_PER_TURN {
+        if count.cursor.is_empty() {
+            return;
+        }
+        let page = Box::pin(items.list_page(&count.cursor, count.items)).await;
+        let Ok((ids, cursor)) = page else { return };
+        *count = BulkCount { cursor, items: count.items + ids.len() as u64 };
     }
 }
 
@@ -164,13 +196,14 @@ fn owner_session(
 /// Returns the next page cursor, which is empty after the last page.
 async fn process_page(items: &Items<'_>, progress: &mut BulkProgress) -> Result<String, Problem> {
     let BulkChange { spec, started_ms, .. } = items.change;
-    if items.node.clock.now_ms() > started_ms + RUNNING_MS_MAX {
+    if spec.action == BulkAction::Trigger && items.node.clock.now_ms() > started_ms + RUNNING_MS_MAX
+    {
         return Err(Problem::new(
             Code::Failed,
-            format!("bulk change did not finish within {} hours", RUNNING_MS_MAX / 3_600_000),
+            format!("a bulk trigger must finish within {} hours", RUNNING_MS_MAX / 3_600_000),
         ));
     }
-    let (ids, next_cursor) = Box::pin(items.list_page()).await?;
+    let (ids, next_cursor) = Box::pin(items.list_page(&progress.cursor, progress.found)).await?;
     if spec.dry_run || ids.is_empty() {
         progress.found += ids.len() as u64;
         return Ok(next_cursor);
@@ -287,6 +320,25 @@ mod tests {
             progress(&next_round(&fixture).await),
             [(State::Stopped, 1_000), (State::Done, 1_000)]
         );
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn long_change_is_counted_ahead_and_outlasts_the_limit_of_triggers() {
+        let (fixture, shop) = with_tasks(2_100).await;
+        fixture.call(&shop, start_for_all(Action::Pause)).await.unwrap();
+        let change = next_round(&fixture).await.remove(0);
+        assert_eq!((change.found, change.expected), (1_000, Some(2_100)));
+        let (owner, BulkRow(mut changes)) =
+            owners_page(&fixture.node, None, |_| true).unwrap().0.remove(0);
+        let term = fixture.node.router.leads(GroupId::SYSTEM).unwrap();
+        changes[0].started_ms -= 2 * RUNNING_MS_MAX;
+        for (action, state) in
+            [(BulkAction::Pause, BulkState::Running), (BulkAction::Trigger, BulkState::Failed)]
+        {
+            changes[0].spec.action = action;
+            let turn = run_turn(&fixture.service, term, owner, &changes[0]);
+            assert_eq!(Box::pin(turn).await.state, state);
+        }
     }
 
     #[tokio::test(start_paused = true)]

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use boomerang_base::blocking;
 use boomerang_core::{AccessScope, GroupId, Permission};
-use boomerang_schema::keys::Key;
+use boomerang_schema::keys::{Key, RowKey};
 use boomerang_schema::rows::jobs::{ConcurrencyKeyRow, KeyKind, KeyOverrides};
 use boomerang_schema::{StoreError, table};
 use boomerang_shard::jobs::{JobReply, JobRequest, PutKey};
@@ -136,11 +136,18 @@ pub(super) async fn remove_overrides(
     queue: &Queue,
     (group, number): (GroupId, u8),
 ) -> Result<(), Problem> {
-    let mut range = table::ConcurrencyKey::range(group).partition(queue.partition(number));
+    let partition = queue.partition(number);
+    // Without jobs, only the keys with overrides have a rank. A retry does not see the removed ones.
+    let mut range = table::KeyBacklog::range(group).partition(partition);
     while !range.is_empty() {
-        let rows = blocking::in_place(|| range.scan(&node.store, REMOVAL_BATCH_SIZE))?;
-        let overridden = rows.into_iter().filter(|(_, row)| row.overrides.is_some());
-        let requests = overridden.map(|(_, row)| put_request(queue, number, row.key, None));
+        let rows = blocking::in_place(|| {
+            let ranked = range.scan(&node.store, REMOVAL_BATCH_SIZE)?;
+            let keys =
+                ranked.iter().map(|(key, ())| Key::concurrency_key(group, partition, key.hash));
+            RowKey::read_many(keys, &node.store)
+        })?;
+        let overridden = rows.into_iter().flatten().filter(|row| row.overrides.is_some());
+        let requests = overridden.map(|row| put_request(queue, number, row.key, None));
         try_join_all(requests.map(|request| propose_and_wait(node, group, request))).await?;
     }
     Ok(())

@@ -198,24 +198,37 @@ fn is_suspended(node: &Node, group: GroupId, id: ItemId) -> Result<bool, Problem
 
 /// Rewinds the lease deadlines and retry times of a shard's jobs, after a clock repair has rewound
 /// the shard's time. Otherwise those times would lie far in the future.
-pub(crate) async fn rewind_jobs(node: &Node, group: GroupId) -> Result<(), Problem> {
-    let mut range = table::Job::range(group);
-    while !range.is_empty() {
-        let rows = blocking::in_place(|| range.scan(&node.store, SCAN_BATCH_ROWS))?;
-        let now_ms = node.clock.now_ms();
-        let mut rewinds = Vec::new();
-        for (table::Job { id }, job) in rows {
-            let is_early = job.state == JobState::Waiting && !job.is_delayed && job.due_ms > now_ms;
-            if !job.state.has_ended() && (job.has_started() || id.created_at() > now_ms || is_early)
-            {
-                rewinds.push(propose_and_wait(node, group, JobRequest::RewindClock(id)));
-            }
-        }
-        for reply in join_all(rewinds).await {
-            reply?;
+/// Handles one batch from `position`, and returns where to continue, if any jobs remain.
+///
+/// Unless the time `was_rewound` just now, a job whose attempt shows no skew is left alone.
+pub(crate) async fn rewind_jobs(
+    node: &Node,
+    group: GroupId,
+    position: Option<Key>,
+    was_rewound: bool,
+) -> Result<Option<Key>, Problem> {
+    let mut range = table::Job::range(group).start_at(position.unwrap_or_default());
+    let rows = blocking::in_place(|| range.scan(&node.store, SCAN_BATCH_ROWS))?;
+    let now_ms = node.clock.now_ms();
+    let mut rewinds = Vec::new();
+    for (table::Job { id }, job) in rows {
+        let is_early = job.state == JobState::Waiting && !job.is_delayed && job.due_ms > now_ms;
+        let may_be_ahead = job.last_attempt.as_ref().is_some_and(|attempt| {
+            was_rewound
+                || attempt.started_ms.max(attempt.ended_ms) > now_ms
+                || attempt.lease_until_ms > now_ms + attempt.lease_ms
+        });
+        if !job.state.has_ended()
+            && (may_be_ahead || id.created_at() > now_ms || is_early)
+            && node.proposer.slots().owned(group)?.contains(id.slot())
+        {
+            rewinds.push(propose_and_wait(node, group, JobRequest::RewindClock(id)));
         }
     }
-    Ok(())
+    for reply in join_all(rewinds).await {
+        reply?;
+    }
+    Ok((!range.is_empty()).then_some(range.from))
 }
 
 /// Removes the finished jobs that exceed their queue's retention time or size limit.

@@ -20,7 +20,8 @@
 //!
 //! Ready jobs are grouped into *lanes* (see [`super::ready`]). If not all lanes fit into memory,
 //! the matcher works in *turns*: it loads as many as fit, serves them for a while, and then loads
-//! the next ones.
+//! the next ones. The lanes of delayed jobs are found by scanning those jobs. If many are overdue,
+//! that scan continues between rounds (see [`ReadyJobs::unscanned`]).
 
 use std::collections::btree_map::RangeMut;
 use std::collections::{BTreeMap, BTreeSet, HashSet};
@@ -81,6 +82,8 @@ const ROUND_BYTES_DIVISOR: usize = 4;
 const INBOX_CAPACITY: usize = 16;
 /// Number of lanes or delayed jobs that are loaded before their memory is charged.
 const LANES_PER_READ: usize = 256;
+/// Number of such reads after which a scan of delayed jobs pauses for a round.
+const DELAYED_READS_MAX: usize = if cfg!(test) { 1 } else { 32 };
 /// A matcher that loads its lanes in turns serves them this many times as long as loading took.
 const TURN_FACTOR: u32 = 10;
 /// Maximum time between rounds. It also bounds how long a loss of leadership goes unnoticed.
@@ -406,6 +409,7 @@ async fn serve(
         } else if !settings_changes.has_changed().unwrap_or(false) {
             matcher.run_round().await?;
         }
+        matcher.continue_scan()?;
     }
     Ok(())
 }
@@ -436,26 +440,59 @@ impl Matcher {
         let lane = |key: table::Lane, row: LaneRow| {
             (Key::lane(group, partition, key.lane).into(), key.lane, row.spec)
         };
-        let job = |key: table::DelayedJob, row: DelayedRow| {
-            (Key::delayed_job(group, partition, key.position).into(), row.lane, row.spec)
-        };
         // Load from `first` to the end, then wrap around. Stop at the first lane that does not fit.
-        let _ = self.load_lanes(lanes.clone().start_at(first.clone()), lane)?
-            && self.load_lanes(delayed.clone().start_at(first.clone()), job)?
-            && self.load_lanes(lanes.end_before(first.clone()), lane)?
-            && self.load_lanes(delayed.end_before(first), job)?;
+        let _ = self.load_lanes(&mut lanes.clone().start_at(first.clone()), usize::MAX, lane)?
+            && self.load_delayed(delayed.clone().start_at(first.clone()))?
+            && self.load_lanes(&mut lanes.end_before(first.clone()), usize::MAX, lane)?
+            && self.load_delayed(delayed.end_before(first))?;
         self.charge_memory();
         self.next_turn_at = started + ROUND_INTERVAL_MAX.max(started.elapsed() * TURN_FACTOR);
         Ok(())
     }
 
-    /// Loads the lane that each row names. Returns false if one does not fit.
+    /// Loads the lanes of the first jobs in `range`, and leaves the others to
+    /// [`Self::continue_scan`]. Returns false if a lane does not fit.
+    fn load_delayed(&mut self, mut range: KeyRange<table::DelayedJob>) -> Result<bool, StoreError> {
+        let fits = self.load_delayed_batch(&mut range)?;
+        self.ready.unscanned.extend((fits && !range.is_empty()).then_some(range));
+        Ok(fits)
+    }
+
+    fn load_delayed_batch(
+        &mut self,
+        range: &mut KeyRange<table::DelayedJob>,
+    ) -> Result<bool, StoreError> {
+        let PartitionContext { group, partition, .. } = self.context;
+        self.load_lanes(range, DELAYED_READS_MAX, |key, row: DelayedRow| {
+            (Key::delayed_job(group, partition, key.position).into(), row.lane, row.spec)
+        })
+    }
+
+    /// Loads the lanes of the next jobs in [`ReadyJobs::unscanned`].
+    fn continue_scan(&mut self) -> Result<(), StoreError> {
+        let Some(mut range) = self.ready.unscanned.pop_front() else { return Ok(()) };
+        if !blocking::in_place(|| self.load_delayed_batch(&mut range))? {
+            // The next turn continues from here.
+            self.ready.unscanned.clear();
+        } else if !range.is_empty() {
+            self.ready.unscanned.push_front(range);
+        }
+        self.polls.mark_all_unchecked();
+        Ok(())
+    }
+
+    /// Removes rows from `range`, and loads the lane that each names. Returns false if one does not
+    /// fit.
     fn load_lanes<K: StateRow>(
         &mut self,
-        mut range: KeyRange<K>,
+        range: &mut KeyRange<K>,
+        reads_max: usize,
         lane_of: impl Fn(K, K::Value) -> (Key, Hash, LaneSpec),
     ) -> Result<bool, StoreError> {
-        while !range.is_empty() {
+        for _ in 0..reads_max {
+            if range.is_empty() {
+                break;
+            }
             self.charge_memory();
             for (key, row) in range.scan(&self.context.node.store, LANES_PER_READ)? {
                 let (key, lane, spec) = lane_of(key, row);
@@ -473,16 +510,24 @@ impl Matcher {
         let PartitionContext { group, partition, .. } = self.context;
         let delayed = table::DelayedJob::range(group).partition(partition);
         let mut due = delayed.at_least(self.ready.next_delayed_ms).below(self.now_ms + 1);
+        // Returns the last job's position, if more may follow.
         let mut add_page = |matcher: &mut Self| {
+            let mut last = None;
             for (key, row) in due.scan(&matcher.context.node.store, LANES_PER_READ)? {
                 matcher.ready.add_delayed(key.position, row, &matcher.context)?;
+                last = Some(key.position);
             }
             matcher.charge_memory();
-            Ok::<_, StoreError>(!due.is_empty())
+            Ok::<_, StoreError>(last.filter(|_| !due.is_empty()))
         };
-        let mut has_more = add_page(self)?;
-        while has_more {
-            has_more = blocking::in_place(|| add_page(self))?;
+        let mut last = add_page(self)?;
+        let mut reads = 1;
+        while last.is_some() && reads < DELAYED_READS_MAX {
+            last = blocking::in_place(|| add_page(self))?;
+            reads += 1;
+        }
+        if let Some(last) = last {
+            blocking::in_place(|| self.ready.defer_delayed(due, last, &self.context))?;
         }
         self.ready.next_delayed_ms = self.context.next_delayed_ms(self.now_ms)?;
         Ok(())
@@ -513,6 +558,9 @@ impl Matcher {
 
     fn next_round_at(&self) -> Instant {
         let now = Instant::now();
+        if !self.ready.unscanned.is_empty() {
+            return now;
+        }
         let Some(&(first_deadline, _)) = self.polls.by_deadline.first() else {
             return now + ROUND_INTERVAL_MAX;
         };
@@ -530,7 +578,7 @@ impl Matcher {
             self.is_shard_paused = self.context.node.is_shard_paused(self.context.group)?;
         }
         let is_turn_over = self.ready.lane_count() == 0 || self.next_turn_at <= Instant::now();
-        if self.ready.needs_reload() && is_turn_over {
+        if self.ready.needs_reload() && is_turn_over && self.ready.unscanned.is_empty() {
             blocking::in_place(|| self.load())?;
         }
         let now = Instant::now();

@@ -4,11 +4,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use boomerang_core::{GroupId, JobState, Partition};
+use boomerang_core::{GroupId, ItemId, JobState, Partition};
 use boomerang_dispatch::propose::limiter::WorkKind;
-use boomerang_schema::keys::Key;
+use boomerang_schema::keys::{Key, KeyRange};
 use boomerang_schema::rows::jobs::KeyKind;
-use boomerang_schema::table;
+use boomerang_schema::{StoreError, table};
 use boomerang_shard::jobs::{JobReply, JobRequest};
 use boomerang_wire::peer::partition_request::Action;
 use boomerang_wire::peer::{PartitionRequest, PartitionResponse};
@@ -27,7 +27,7 @@ use crate::node::Node;
 use crate::problem::Problem;
 
 const PURGE_TIME_LIMIT: Duration = Duration::from_secs(3);
-const PURGE_BATCH_SIZE: usize = 512;
+const PURGE_BATCH_SIZE: usize = if cfg!(test) { 8 } else { 512 };
 
 /// Returns the queue, and the shard and number of the requested partition.
 async fn find(
@@ -279,36 +279,65 @@ async fn purge(
 ) -> Result<(u64, bool), Problem> {
     let started = Instant::now();
     let mut purged = 0;
-    for &state in if everything { &JobState::ALL[..] } else { &[JobState::Waiting] } {
-        let jobs = || table::JobByState::range(group).partition(partition).state(state);
-        let mut range = jobs();
-        loop {
-            let page_start = range.from.clone();
-            let read = || range.scan(&node.store, PURGE_BATCH_SIZE);
-            let rows = node.read_record(partition.namespace.into(), read).await?;
-            if rows.is_empty() {
-                break;
-            }
-            // Purge at least one job before giving up, so that retries always make progress.
-            if purged > 0 && started.elapsed() > PURGE_TIME_LIMIT {
-                return Ok((purged, true));
-            }
-            let ids = rows.iter().map(|(key, ())| key.id).collect();
-            let request = JobRequest::Purge(partition, state, ids, session.caller.client.clone());
-            let page = Box::pin(propose_and_wait(node, group, request));
-            if let JobReply::Changed(count) =
-                node.proposer.limiter().run(partition.namespace, WorkKind::Purge, page).await?
-            {
-                purged += count;
-                // A finished job is skipped while its notification is pending, for example if it
-                // was just cancelled. Wait briefly, and purge the same page again.
-                let has_skipped = state.has_ended() && count < rows.len() as u64;
-                if has_skipped && started.elapsed() < PURGE_TIME_LIMIT {
-                    tokio::time::sleep(PURGE_TIME_LIMIT / 50).await;
-                    range = jobs().start_at(page_start);
+    let mut states = if everything { JobState::ALL.to_vec() } else { vec![JobState::Waiting] };
+    // A finished job is skipped while its notification is pending, for example if it was just
+    // cancelled. Further passes retry such jobs with the time that the first pass has left.
+    let mut is_first_pass = true;
+    loop {
+        let mut skipped_states = Vec::new();
+        for state in states {
+            let mut range = table::JobByState::range(group).partition(partition).state(state);
+            let mut has_skipped = false;
+            while !range.is_empty() {
+                let checks_jobs = has_skipped || !is_first_pass;
+                let read = || purge_page(node, group, &mut range, checks_jobs);
+                let (ids, rows) = node.read_record(partition.namespace.into(), read).await?;
+                // Purge at least one job before giving up, so that retries always make progress.
+                let may_stop = purged > 0 || !is_first_pass;
+                if rows > 0 && may_stop && started.elapsed() > PURGE_TIME_LIMIT {
+                    return Ok((purged, is_first_pass));
                 }
+                let mut count = 0;
+                if !ids.is_empty() {
+                    let client = session.caller.client.clone();
+                    let request = JobRequest::Purge(partition, state, ids, client);
+                    let page = Box::pin(propose_and_wait(node, group, request));
+                    let limiter = node.proposer.limiter();
+                    if let JobReply::Changed(changed) =
+                        limiter.run(partition.namespace, WorkKind::Purge, page).await?
+                    {
+                        count = changed;
+                    }
+                }
+                purged += count;
+                has_skipped |= state.has_ended() && count < rows as u64;
             }
+            skipped_states.extend(has_skipped.then_some(state));
+        }
+        if skipped_states.is_empty() {
+            return Ok((purged, false));
+        }
+        tokio::time::sleep(PURGE_TIME_LIMIT / 50).await;
+        states = skipped_states;
+        is_first_pass = false;
+    }
+}
+
+/// Returns the jobs of the next page of `range`, and the page's size. With `checks_jobs`, omits the
+/// finished jobs that a purge would not change, so that passing them needs no log entry.
+fn purge_page(
+    node: &Node,
+    group: GroupId,
+    range: &mut KeyRange<table::JobByState>,
+    checks_jobs: bool,
+) -> Result<(Vec<ItemId>, usize), StoreError> {
+    let rows = range.scan(&node.store, PURGE_BATCH_SIZE)?;
+    let mut ids = Vec::new();
+    for (key, ()) in &rows {
+        let job = if checks_jobs { Key::job(group, key.id).read(&node.store)? } else { None };
+        if job.is_none_or(|job| !job.is_referenced() || job.dead_letter_id.is_some()) {
+            ids.push(key.id);
         }
     }
-    Ok((purged, false))
+    Ok((ids, rows.len()))
 }

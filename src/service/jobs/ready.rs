@@ -17,16 +17,17 @@
 //! time. Each reservation has a time limit, and if it expires, the limit doubles for the next one.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
 
 use boomerang_core::{ClaimLimits, ClientNumber, InstantMs, ItemId, Resources, WorkerId};
 use boomerang_faults::Fault;
-use boomerang_schema::StoreError;
+use boomerang_schema::keys::KeyRange;
 use boomerang_schema::keys::jobs::{Hash, LanePosition};
 use boomerang_schema::rows::jobs::{
     ConcurrencyKeyRow, DelayedRow, Flow, HandlerId, LaneRow, LaneSpec, Order, WaitingRow,
 };
+use boomerang_schema::{StoreError, table};
 use boomerang_shard::jobs::PartitionUpdate;
 
 /// Maximum number of jobs in memory per lane.
@@ -241,6 +242,9 @@ pub(super) struct ReadyJobs {
     /// The delayed jobs that are due from this time on may be missing. The matcher passes them to
     /// [`Self::add_delayed`] when they are due.
     pub next_delayed_ms: InstantMs,
+    /// Overdue delayed jobs whose lanes may be missing. The matcher loads those between rounds. A
+    /// lane that is in memory accounts for these jobs, so they keep their order.
+    pub unscanned: VecDeque<KeyRange<table::DelayedJob>>,
     control: FlowControl,
     lanes: HashMap<Hash, Lane>,
     not_due: BTreeSet<Head>,
@@ -280,9 +284,32 @@ impl ReadyJobs {
         store: &impl PartitionStore,
     ) -> Result<(), StoreError> {
         if !self.lanes.contains_key(&row.lane) {
-            self.add_lane(row.lane, row.spec, self.is_partial);
+            self.add_lane(row.lane, row.spec, self.may_lack_lanes());
         }
         self.add_job(row.lane, position, row.job, store)
+    }
+
+    /// Accounts for the due delayed `jobs`, none of which precedes `from`, without reading them.
+    pub fn defer_delayed(
+        &mut self,
+        jobs: KeyRange<table::DelayedJob>,
+        from: LanePosition,
+        store: &impl PartitionStore,
+    ) -> Result<(), StoreError> {
+        // If the lanes are served in turns, a later turn finds the missing ones.
+        self.unscanned.extend((!self.is_partial).then_some(jobs));
+        for id in self.lanes.keys().copied().collect::<BTreeSet<_>>() {
+            self.update_lane(id, store, |lane| {
+                lane.jobs.split_off(&from);
+                lane.unloaded_from = Some(lane.unloaded_from.map_or(from, |old| old.min(from)));
+            })?;
+        }
+        Ok(())
+    }
+
+    /// Whether a lane that is not in memory may have due jobs.
+    fn may_lack_lanes(&self) -> bool {
+        self.is_partial || !self.unscanned.is_empty()
     }
 
     fn add_job(
@@ -372,7 +399,7 @@ impl ReadyJobs {
                     && let Some(row) = store.lane(id)?
                 {
                     // The lane may have been skipped earlier.
-                    self.add_lane(id, row.spec, self.is_partial);
+                    self.add_lane(id, row.spec, self.may_lack_lanes());
                 }
                 self.add_job(id, position, job, store)
             }

@@ -489,6 +489,29 @@ async fn purge_respects_namespace_limiter() {
     );
 }
 
+#[tokio::test(start_paused = true)]
+async fn purge_passes_finished_jobs_that_it_must_keep() {
+    let fixture = Fixture::start(with_partitions(1)).await;
+    let test_node = &fixture.test_node;
+    let node = &test_node.node;
+    let mut ids = Vec::new();
+    for JobCreated { job_id, .. } in fixture.submit(vec![named("a"); 50]).await {
+        ids.push(job_id.parse::<boomerang_core::ItemId>().unwrap());
+        test_node.call(&test_node.client(), CancelJobRequest { job_id }).await.unwrap();
+    }
+    // The purge starts with the highest IDs.
+    ids.sort();
+    for id in &ids[30..] {
+        let key = Key::job(node.proposer.slots().slot_map().slots.group_of(id.slot()), *id);
+        let mut job = key.read(&node.store).unwrap().unwrap();
+        job.pending_notifications = 1;
+        node.store.write_state([key.put(boomerang_schema::format::Format::NEWEST, &job)]).unwrap();
+    }
+    let request = PurgeQueueRequest { name: "q".into(), everything: true };
+    let response = test_node.call(&test_node.admin(), request).await.unwrap();
+    assert_eq!((response.purged, response.more), (30, false));
+}
+
 /// The matcher skips polls that no ready job matches, but only until another job is ready.
 #[tokio::test(start_paused = true)]
 async fn unmatched_poll_gets_the_next_job_without_delay() {

@@ -26,6 +26,8 @@ const WORKERS_MAX: u64 = 50_000;
 /// they become overdue without another read.
 const UPCOMING_TASKS_MAX: usize = 1_000;
 const UPCOMING_MS: u64 = 3_600_000;
+/// How many tasks are passed over per shard that it stores for a slot migration but does not own.
+const MIGRATING_TASKS_MAX: usize = 200_000;
 
 /// The store's contents at one time.
 #[derive(Default)]
@@ -115,15 +117,18 @@ pub(super) fn read_unsent(
     let mut due_times = Vec::new();
     let mut rows = 0;
     let mut upcoming = 0;
+    let mut migrating = 0;
     range.visit(&node.store, |table::DueIndex { due_ms, id }, row| {
-        if !sent.contains(&id) {
+        if !owned.contains(id.slot()) {
+            migrating += 1;
+        } else if !sent.contains(&id) {
             rows += 1;
             upcoming += usize::from(due_ms > now_ms);
-            if owned.contains(id.slot()) && !row.lacks_timer {
+            if !row.lacks_timer {
                 due_times.push(due_ms);
             }
         }
-        rows < limit && upcoming < UPCOMING_TASKS_MAX
+        rows < limit && upcoming < UPCOMING_TASKS_MAX && migrating < MIGRATING_TASKS_MAX
     })?;
     Ok(due_times)
 }

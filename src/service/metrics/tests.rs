@@ -3,8 +3,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use boomerang_base::budget::{Holder, Tenant};
-use boomerang_core::{GroupId, Role};
+use boomerang_core::{GroupId, ItemId, Role, Slot};
 use boomerang_dispatch::DispatchSettings;
+use boomerang_schema::format::Format;
+use boomerang_schema::keys::Key;
+use boomerang_schema::table;
 use boomerang_wire::proto;
 use boomerang_wire::proto::boomerang_envelope::Payload;
 use tokio::time::sleep;
@@ -70,6 +73,22 @@ async fn hung_disk_makes_tasks_overdue() {
     let now_ms = fixture.service.now_ms();
     let limited = survey::read_unsent(&fixture.node, group, now_ms, 1).unwrap();
     assert_eq!(limited.len(), 1, "the scan should stop at its limit");
+}
+
+#[tokio::test(start_paused = true)]
+async fn tasks_of_migrating_slots_hide_no_others() {
+    let fixture = TestNode::start().await;
+    for delay_ms in [60_000, 70_000] {
+        fixture.call(&fixture.client(), proto::Task { delay_ms, ..local_task() }).await.unwrap();
+    }
+    let node = &fixture.node;
+    let group = GroupId::of_shard(LOCAL_SHARD);
+    let owned = node.proposer.slots().owned(group).unwrap();
+    let slot = (0..).map(Slot).find(|slot| !owned.contains(*slot)).unwrap();
+    let (first, row) = table::DueIndex::range(group).first(&node.store).unwrap().unwrap();
+    let key = Key::due_index(group, first.due_ms + 1, ItemId::new(1, slot, 1));
+    node.store.write_state([key.put(Format::NEWEST, &row)]).unwrap();
+    assert_eq!(survey::read_unsent(node, group, node.clock.now_ms(), 2).unwrap().len(), 2);
 }
 
 #[tokio::test(start_paused = true)]

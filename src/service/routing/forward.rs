@@ -19,10 +19,9 @@ use boomerang_wire::peer::{
 };
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::boomerang_envelope::Payload;
-use boomerang_wire::{encode_envelope, peer, proto};
+use boomerang_wire::{encode_envelope, peer};
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use prost::Message;
 use serde::{Deserialize, Serialize};
 use tokio::time::{sleep, timeout};
 use tonic::Status;
@@ -44,7 +43,7 @@ const STALL_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Timeout for another node's part of a list. That node normally reads its part within
 /// milliseconds. If it is overloaded, it rejects the read after a second.
 const PART_TIMEOUT: Duration = Duration::from_secs(3);
-/// Retry delay suggested when another node is too busy to read its part of a list.
+/// Retry delay suggested when another node does not respond to a step of a backup.
 const BUSY_RETRY: Duration = Duration::from_millis(250);
 const IDENTIFY_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum gRPC message size. It must exceed the largest frame plus its envelope.
@@ -226,33 +225,18 @@ pub(super) fn fetch_part<'a>(
                 }))
             }
             Some(list_partial_response::Result::NotLeader(hint)) => not_leader(node, &hint),
-            Some(list_partial_response::Result::Problem(bytes)) => {
-                Forwarded::Response(Err(decode_problem(bytes)))
+            Some(list_partial_response::Result::Rejection(rejection)) => {
+                Forwarded::Response(Err(to_problem(rejection)))
             }
             _ => malformed(node_id),
         }
     })
 }
 
-/// Encodes an error for another node, without its `detail`.
-pub(crate) fn encode_problem(problem: Problem) -> Bytes {
-    let response =
-        proto::ErrorResponse { status: problem.code.status() as i32, error_message: problem.text };
-    response.encode_to_vec().into()
-}
-
-fn decode_problem(bytes: Bytes) -> Problem {
-    let response = proto::ErrorResponse::decode(bytes).unwrap_or_default();
-    match Problem::check_response(response) {
-        // The encoded error does not carry the other node's retry delay, so use a fixed one.
-        Err(problem) if problem.code == Code::LimitReached => {
-            Problem::overloaded(problem.text, BUSY_RETRY)
-        }
-        Err(problem) => problem,
-        Ok(_) => {
-            Problem::new(Code::Failed, "another node rejected the request without giving a reason")
-        }
-    }
+fn to_problem(rejection: peer::Rejection) -> Problem {
+    Problem::check_response(rejection).err().unwrap_or_else(|| {
+        Problem::new(Code::Failed, "another node rejected the request without giving a reason")
+    })
 }
 
 /// Looks up stored credentials on the leader of the system shard. Also returns the leader's applied
@@ -301,7 +285,7 @@ pub(crate) async fn log(
     let response = client.log(request).await.ok()?.into_inner();
     Some(match response.result? {
         log_response::Result::Piece(piece) => Ok(piece),
-        log_response::Result::Problem(bytes) => Err(decode_problem(bytes)),
+        log_response::Result::Rejection(rejection) => Err(to_problem(rejection)),
     })
 }
 
@@ -321,8 +305,8 @@ pub(crate) async fn backup_step(
     let channel = channel.map_err(|reason| failed(&reason))?;
     let mut client = RequestsClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
     let response = client.backup_step(request).await;
-    let response = response.map_err(|status| failed(status.message()))?.into_inner();
-    if response.problem.is_empty() { Ok(response) } else { Err(decode_problem(response.problem)) }
+    let mut response = response.map_err(|status| failed(status.message()))?.into_inner();
+    response.rejection.take().map(to_problem).map_or(Ok(response), Err)
 }
 
 /// Sends an audit batch to the leader of the system shard. Returns true if the leader confirmed
@@ -341,6 +325,7 @@ pub(crate) async fn report(node: &Node, batch: &AuditBatch) -> bool {
 mod tests {
     use boomerang_core::{Callback, ClientNumber, NamespaceId, Owner, Protocol, Retry, Roles};
     use boomerang_schema::codec::assert_fields_are;
+    use boomerang_wire::proto;
 
     use super::*;
     use crate::peer::PeerHandler;
@@ -420,5 +405,20 @@ mod tests {
         assert_eq!((first, code().await.0), (None, Some(Code::Overloaded)));
         drop(unsent);
         assert_eq!(code().await.0, None);
+    }
+
+    #[tokio::test]
+    async fn error_in_another_nodes_part_keeps_its_field() {
+        let leader = TestNode::start().await.with_all_shards().await;
+        let (fixture, _) = TestNode::start().await.with_remote_shard(&leader);
+        let list = proto::ListJobsRequest { labels: vec!["team".into()], ..Default::default() };
+        let request = Payload::ListJobsRequest(list.into());
+        let groups = [GroupId::of_shard(REMOTE_SHARD)];
+        match fetch_part(&fixture.node, 2, &fixture.admin(), &request, &groups).await {
+            Forwarded::Response(Err(problem)) => {
+                assert!(problem.invalid_field().is_some(), "{problem:?}");
+            }
+            _ => panic!("the other node should reject the label"),
+        }
     }
 }

@@ -104,6 +104,23 @@ pub enum MigrationPhase {
     },
 }
 
+impl MigrationPhase {
+    pub fn name(&self) -> &'static str {
+        match self {
+            Self::Probe => "probe",
+            Self::Release { .. } => "release",
+            Self::Import(_) => "import",
+            Self::Acquire { .. } => "acquire",
+            Self::Clear { .. } => "clear",
+            Self::ConfigureFeeds(_) => "configure_feeds",
+            Self::Track { .. } => "track",
+            Self::Prepare { .. } => "prepare",
+            Self::Deduct(_) => "deduct",
+            Self::Abandon { .. } => "abandon",
+        }
+    }
+}
+
 /// Brings rows of the target shard up to date.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Import {
@@ -193,6 +210,17 @@ pub enum MapPhase {
     /// Finishes a migration that the source has abandoned, after the target has deleted its copy.
     /// The value is the migration's number.
     Abandon(u64),
+}
+
+impl MapPhase {
+    pub fn name(&self) -> &'static str {
+        match self {
+            Self::Begin(_) => "begin",
+            Self::Commit(_) => "commit",
+            Self::End(_) => "end",
+            Self::Abandon(_) => "abandon",
+        }
+    }
 }
 
 /// Returns a shard's slots and the offset that it adds to the terms of its fencing tokens. Uses the
@@ -509,17 +537,29 @@ impl Shard<'_, '_> {
         self.effects.push(Effect::SlotsChanged);
     }
 
-    /// Raises the number of shards that the cluster should have. The number never decreases.
+    /// Raises the number of shards, or continues a cancelled rebalance. The number never decreases.
     pub(crate) fn set_shard_count(
         &mut self,
         shards: u16,
         initial_shards: u16,
     ) -> Result<Reply, StoreError> {
         let row = self.slot_map(initial_shards)?;
-        if row.shards >= shards {
+        let slots = row.slots()?.slots_to_move(shards);
+        let is_unchanged = shards == row.shards && (row.rebalance_slots.is_some() || slots == 0);
+        if shards < row.shards || is_unchanged {
             return Ok(Reply::Exists);
         }
-        self.put_slot_map(&SlotsRow { shards, ..row });
+        self.put_slot_map(&SlotsRow { shards, rebalance_slots: Some(slots), ..row });
+        Ok(Reply::Done)
+    }
+
+    /// Lets no further migration begin. The coordinator ends the one in progress.
+    pub(crate) fn cancel_rebalance(&mut self) -> Result<Reply, StoreError> {
+        let stored = self.rows.get(&Key::slots())?;
+        let Some(row) = stored.filter(|row| row.rebalance_slots.is_some()) else {
+            return Ok(Reply::Exists);
+        };
+        self.put_slot_map(&SlotsRow { rebalance_slots: None, ..row });
         Ok(Reply::Done)
     }
 
@@ -544,6 +584,9 @@ impl Shard<'_, '_> {
             | (MapPhase::Abandon(number), Some(MigrationRow { transferred: false, .. }))
                 if number == row.last_migration => {}
             _ => return Ok(Reply::Exists),
+        }
+        if row.migration.is_none() && row.slots()?.slots_to_move(row.shards) == 0 {
+            row.rebalance_slots = None;
         }
         self.put_slot_map(&row);
         Ok(Reply::Done)

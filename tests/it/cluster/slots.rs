@@ -7,6 +7,7 @@ use boomerang_client::{Client, Options, api};
 use boomerang_core::timetable::{Timetable, bundled_zones};
 use boomerang_core::{Callback, ItemId, Protocol};
 use boomerang_wire::convert::timetable_to;
+use boomerang_wire::proto::rebalance_status::State;
 use boomerang_wire::proto::{self, UpdateZonesRequest, ZoneData};
 use bytes::Bytes;
 
@@ -105,6 +106,42 @@ async fn rebalance_to_more_shards_loses_no_tasks() {
     let remaining = 2 * TASKS - 2 * TASKS / 10;
     until("the pending count excludes the cancelled tasks", async || {
         (node.metric("boomerang_tasks_pending") as usize == remaining).then_some(())
+    })
+    .await;
+}
+
+/// Cancels after a varying number of polls, so that the cancellations meet different phases.
+#[tokio::test]
+#[ignore = "ci: slow"]
+async fn cancelled_rebalance_keeps_every_task_and_can_continue() {
+    let node = NodeProcess::start(&["--shards", "1"]);
+    let client = admin(&node).await;
+    let registered = create_all(&client, (0..TASKS).map(task_due_in_an_hour).collect()).await;
+    let all_ids: BTreeSet<ItemId> = registered.iter().map(|task| task.task_id).collect();
+    let mut cancellations = 0;
+    for polls in 0.. {
+        client.rebalance(4).await.unwrap();
+        for _ in 0..polls * polls {
+            client.rebalance_status().await.unwrap();
+        }
+        client.cancel_rebalance().await.unwrap();
+        let status = until("the last migration ends", async || {
+            let status = client.rebalance_status().await.unwrap();
+            (status.state() != State::Cancelling).then_some(status)
+        })
+        .await;
+        let found = list_task_ids(&client).await;
+        assert!(found.len() == TASKS && BTreeSet::from_iter(found) == all_ids, "{status:?}");
+        assert_eq!(client.rebalance_status().await.unwrap(), status, "nothing should move");
+        if status.state() == State::Balanced {
+            break;
+        }
+        assert_eq!((status.state(), status.shards), (State::Cancelled, 4));
+        cancellations += 1;
+    }
+    assert!(cancellations > 0, "the rebalance ended before any cancellation");
+    until("no task is counted twice", async || {
+        (node.metric("boomerang_tasks_pending") as usize == TASKS).then_some(())
     })
     .await;
 }

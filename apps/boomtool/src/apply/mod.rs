@@ -19,8 +19,9 @@ use serde_json::json;
 
 use super::args::ApplyArgs;
 use super::display::{name_of, printable};
-use super::output::{Output, note, progress};
+use super::output::{Output, note};
 use super::{Context, ToolError};
+use boomerang_cli::Progress;
 use boomerang_client::{Client, ClientError, found};
 use boomerang_core::Invalid;
 use boomerang_wire::proto::Status;
@@ -150,8 +151,10 @@ async fn check_all(client: &Client, resources: &[Resource]) -> Result<Vec<Plan>,
     let mut plans = Vec::new();
     let mut pending = BTreeSet::new();
     let mut errors = Vec::new();
-    let bar = progress("checking", Some(resources.len() as u64));
-    for resource in resources {
+    let progress = Progress::new("checking");
+    let total = resources.len() as u64;
+    for (checked, resource) in (0..).zip(resources) {
+        progress.count(checked, Some(total), "resources");
         let compared = Box::pin(plan::compare(client, resource, &pending)).await;
         match compared {
             Ok(planned) => {
@@ -170,14 +173,12 @@ async fn check_all(client: &Client, resources: &[Resource]) -> Result<Vec<Plan>,
                 pending.insert(resource.id.clone());
             }
             Err(error) => {
-                bar.finish_and_clear();
                 note(&format!("cannot check {}; nothing was changed", resource.id));
                 return Err(error.into());
             }
         }
-        bar.inc(1);
     }
-    bar.finish_and_clear();
+    drop(progress);
     if errors.is_empty() { Ok(plans) } else { Err(invalid_file(&errors).into()) }
 }
 

@@ -151,16 +151,21 @@ Examples:
                       cluster keeps serving them. Their requests and due tasks wait only for the \
                       switch at the end of each copy. Waits until slots are evenly distributed; \
                       Ctrl-C stops waiting, but the migration continues. The number of shards \
-                      cannot be reduced.",
+                      cannot be reduced. Repeat the command to follow a rebalance, or to continue \
+                      a cancelled one.",
         after_help = "\
 Examples:
   boomtool cluster rebalance --shards 16
-  boomtool cluster slots                # check progress"
+  boomtool cluster rebalance --cancel"
     )]
     Rebalance {
         /// Target number of shards
         #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=i64::from(SHARDS_MAX)))]
-        shards: u16,
+        #[arg(required_unless_present = "cancel")]
+        shards: Option<u16>,
+        /// Stop moving slots. The added shards keep those that they have received
+        #[arg(long, conflicts_with = "shards")]
+        cancel: bool,
         /// Return without waiting for the migration to finish
         #[arg(long)]
         no_wait: bool,

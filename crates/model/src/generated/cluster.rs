@@ -330,6 +330,40 @@ impl Rebalance {
     }
 }
 
+/// How evenly the slots are spread over the shards.
+#[derive(Debug, Clone, Default, Serialize, ToSchema)]
+pub struct RebalanceStatus {
+    /// One of `balanced`, `moving`, `cancelling`, `cancelled`.
+    pub state: String,
+    /// Number of shards, including those that have no slots yet.
+    pub shards: u32,
+    /// Number of slots that have yet to move.
+    pub slots_left: u32,
+    /// Number of slots that have moved since the request. 0 unless the state is `moving`.
+    pub slots_moved: u32,
+    /// Number of rows copied for the slots that are moving now.
+    pub rows_copied: u64,
+    /// Why the slots that are moving now do not arrive. Empty if nothing is wrong.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub problem: Option<String>,
+}
+
+impl From<proto::RebalanceStatus> for RebalanceStatus {
+    fn from(message: proto::RebalanceStatus) -> Self {
+        Self {
+            state: proto::rebalance_status::State::try_from(message.state)
+                .unwrap_or_default()
+                .as_str_name()
+                .to_lowercase(),
+            shards: message.shards,
+            slots_left: message.slots_left,
+            slots_moved: message.slots_moved,
+            rows_copied: message.rows_copied,
+            problem: convert::non_empty(message.problem),
+        }
+    }
+}
+
 /// Result of comparing the replicas of a Raft group.
 #[derive(Debug, Clone, Default, Serialize, ToSchema)]
 pub struct ReplicaComparison {
@@ -343,6 +377,8 @@ pub struct ReplicaComparison {
     /// The cursor of the next range. Unset after the last one, or if the replicas did not agree.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub next: Option<String>,
+    /// A rough measure of the later ranges, for showing progress. It has no unit.
+    pub size_left: u64,
     /// Whether all replicas responded with the same digest.
     pub agree: bool,
 }
@@ -354,6 +390,7 @@ impl ReplicaComparison {
             replicas: message.replicas.into_iter().map(ReplicaDigest::from).collect(),
             failed: convert::non_empty(message.failed),
             next: convert::non_empty(message.next),
+            size_left: message.size_left,
             agree: Default::default(),
         }
     }

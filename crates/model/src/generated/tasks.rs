@@ -1254,6 +1254,10 @@ pub struct BulkChange {
     pub error: Option<String>,
     /// Number of items not changed because of a quota or a conflict.
     pub rejected: u64,
+    /// An estimate of what `found` will reach. Unset until the items are counted, which happens
+    /// alongside the change, and in a dry run.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub expected: Option<u64>,
 }
 
 impl From<proto::BulkChange> for BulkChange {
@@ -1282,6 +1286,7 @@ impl From<proto::BulkChange> for BulkChange {
             updated: Instant(message.updated_ms),
             error: convert::non_empty(message.error),
             rejected: message.rejected,
+            expected: message.expected,
         }
     }
 }

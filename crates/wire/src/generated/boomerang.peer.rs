@@ -679,6 +679,9 @@ pub struct DigestResponse {
     /// The key at which the next range starts. Empty at the end of the group.
     #[prost(bytes = "bytes", tag = "5")]
     pub resume_from: ::prost::bytes::Bytes,
+    /// See `ReplicaComparison.size_left`.
+    #[prost(uint64, tag = "6")]
+    pub size_left: u64,
 }
 /// Reports the outcome of an attempt that was in flight when its shard changed leaders. The node
 /// that dispatched the attempt sends it to the new leader.
@@ -1379,9 +1382,8 @@ pub mod list_partial_response {
         /// The request was not executed.
         #[prost(message, tag = "2")]
         NotLeader(super::NotLeader),
-        /// An encoded `ErrorResponse`, for example if the request is invalid.
-        #[prost(bytes, tag = "3")]
-        Problem(::prost::bytes::Bytes),
+        #[prost(message, tag = "3")]
+        Rejection(super::Rejection),
     }
 }
 /// One node's partial result for a page.
@@ -1680,9 +1682,8 @@ pub mod log_response {
         /// Empty after an append.
         #[prost(message, tag = "1")]
         Piece(super::LogPiece),
-        /// An encoded `ErrorResponse`.
-        #[prost(bytes, tag = "2")]
-        Problem(::prost::bytes::Bytes),
+        #[prost(message, tag = "2")]
+        Rejection(super::Rejection),
     }
 }
 /// A contiguous part of a job log, starting at the first byte that the node has at or after the
@@ -1751,9 +1752,9 @@ pub struct DrainGroups {
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct BackupStepResponse {
-    /// An encoded `ErrorResponse`. Empty on success.
-    #[prost(bytes = "bytes", tag = "1")]
-    pub problem: ::prost::bytes::Bytes,
+    /// Absent on success.
+    #[prost(message, optional, tag = "1")]
+    pub rejection: ::core::option::Option<Rejection>,
     /// After `confirm`: the groups in the snapshot.
     #[prost(message, repeated, tag = "2")]
     pub shards: ::prost::alloc::vec::Vec<super::BackupShard>,

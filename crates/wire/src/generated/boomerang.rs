@@ -2066,6 +2066,10 @@ pub struct BulkChange {
     pub error: ::prost::alloc::string::String,
     #[prost(enumeration = "bulk_change::Resource", tag = "14")]
     pub resource: i32,
+    /// An estimate of what `found` will reach. Unset until the items are counted, which happens
+    /// alongside the change, and in a dry run.
+    #[prost(uint64, optional, tag = "15")]
+    pub expected: ::core::option::Option<u64>,
 }
 /// Nested message and enum types in `BulkChange`.
 pub mod bulk_change {
@@ -3094,6 +3098,12 @@ pub struct BackupShard {
     /// Number of dead letters in the shard.
     #[prost(uint64, tag = "3")]
     pub dead_letters: u64,
+    /// Number of workflow runs in the shard that have started and not ended.
+    #[prost(uint64, tag = "4")]
+    pub runs: u64,
+    /// A rough measure of the shard's rows, for showing progress. It has no unit.
+    #[prost(uint64, tag = "5")]
+    pub size: u64,
 }
 /// Consecutive rows of one shard.
 #[allow(clippy::all)]
@@ -3106,6 +3116,15 @@ pub struct BackupPage {
     /// The cursor for the next page. Empty after the shard's last page.
     #[prost(bytes = "bytes", tag = "2")]
     pub next: ::prost::bytes::Bytes,
+    /// The part of `BackupShard.size` that the later pages have.
+    #[prost(uint64, tag = "3")]
+    pub size_left: u64,
+    /// Number of unfinished jobs in the queues that the page describes.
+    #[prost(uint64, tag = "4")]
+    pub jobs: u64,
+    /// Number of schedules in the page.
+    #[prost(uint64, tag = "5")]
+    pub schedules: u64,
 }
 /// Lists the audit log of administrative actions and rejected logins, newest first.
 #[allow(clippy::all)]
@@ -4781,7 +4800,7 @@ pub struct ClusterRequest {
     /// The operation to perform.
     #[prost(
         oneof = "cluster_request::Action",
-        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 50, 51, 30, 31, 32, 33"
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 50, 51, 30, 31, 32, 33, 34, 35"
     )]
     pub action: ::core::option::Option<cluster_request::Action>,
 }
@@ -4827,6 +4846,10 @@ pub mod cluster_request {
         Compact(super::CompactNode),
         #[prost(message, tag = "33")]
         SkipEntry(super::SkipEntry),
+        #[prost(message, tag = "34")]
+        RebalanceStatus(super::RebalanceStatusRequest),
+        #[prost(message, tag = "35")]
+        CancelRebalance(super::CancelRebalance),
     }
 }
 /// Checks whether every shard that has a voter on a node would keep a quorum of healthy, caught-up
@@ -4976,7 +4999,7 @@ pub struct Setting {
 /// so it stays in the future after a leader's clock was set too far ahead. Tasks that may have been
 /// dispatched under the skewed clock stay marked as possibly in flight.
 #[allow(clippy::all)]
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RepairClock {
     /// The shard's Raft group. See `RaftGroup.group`.
     #[prost(uint32, tag = "1")]
@@ -4984,10 +5007,14 @@ pub struct RepairClock {
     /// Only reports how far ahead the shard's time is.
     #[prost(bool, tag = "2")]
     pub dry_run: bool,
+    /// The `next` of the previous result. Default: starts the repair.
+    #[prost(string, tag = "3")]
+    pub cursor: ::prost::alloc::string::String,
 }
-/// The result of a `RepairClock` request.
+/// The result of a `RepairClock` request, which handles one batch of tasks or jobs. It includes the
+/// results of the earlier requests of the same repair.
 #[allow(clippy::all)]
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ClockRepair {
     #[prost(uint32, tag = "1")]
     pub group: u32,
@@ -5000,6 +5027,9 @@ pub struct ClockRepair {
     /// Number of tasks that may have been dispatched early and will be due again.
     #[prost(uint64, tag = "4")]
     pub possibly_in_flight: u64,
+    /// The cursor with which to continue. Unset once the repair is complete.
+    #[prost(string, tag = "5")]
+    pub next: ::prost::alloc::string::String,
 }
 /// Resumes a shard's delivery, which is paused after a restore from a backup. Changes nothing if the
 /// shard is not paused. Send it to every shard with the same `overdue`: a shard that receives slots
@@ -5157,13 +5187,95 @@ pub struct OverdueOwner {
     pub bytes_free: u64,
 }
 /// Spreads the slots evenly over a number of shards, adding shards if needed. The response is sent
-/// once the change is accepted. Use `GetShardMapRequest` to follow the migration.
+/// once the change is accepted. Use `RebalanceStatusRequest` to follow the migration.
 #[allow(clippy::all)]
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Rebalance {
     /// Target number of shards, from the current number up to eight times that number.
     #[prost(uint32, tag = "1")]
     pub shards: u32,
+}
+/// Stops moving slots. Those that have moved stay where they are, and so do the added shards. An
+/// unfinished copy is deleted. Another `Rebalance` request continues from there.
+#[allow(clippy::all)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CancelRebalance {}
+/// Requests the progress of the last `Rebalance` request.
+#[allow(clippy::all)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RebalanceStatusRequest {}
+/// How evenly the slots are spread over the shards.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RebalanceStatus {
+    #[prost(enumeration = "rebalance_status::State", tag = "1")]
+    pub state: i32,
+    /// Number of shards, including those that have no slots yet.
+    #[prost(uint32, tag = "2")]
+    pub shards: u32,
+    /// Number of slots that have yet to move.
+    #[prost(uint32, tag = "3")]
+    pub slots_left: u32,
+    /// Number of slots that have moved since the request. 0 unless the state is `MOVING`.
+    #[prost(uint32, tag = "4")]
+    pub slots_moved: u32,
+    /// Number of rows copied for the slots that are moving now.
+    #[prost(uint64, tag = "5")]
+    pub rows_copied: u64,
+    /// Why the slots that are moving now do not arrive. Empty if nothing is wrong.
+    #[prost(string, tag = "6")]
+    pub problem: ::prost::alloc::string::String,
+}
+/// Nested message and enum types in `RebalanceStatus`.
+pub mod rebalance_status {
+    /// Whether slots are moving.
+    #[allow(clippy::all)]
+    #[derive(
+        Clone,
+        Copy,
+        Debug,
+        PartialEq,
+        Eq,
+        Hash,
+        PartialOrd,
+        Ord,
+        ::prost::Enumeration
+    )]
+    #[repr(i32)]
+    pub enum State {
+        /// The slots are spread evenly.
+        Balanced = 0,
+        /// Slots are moving.
+        Moving = 1,
+        /// The rebalance was cancelled, and its last migration is being undone or completed.
+        Cancelling = 2,
+        /// The rebalance was cancelled before the slots were spread evenly.
+        Cancelled = 3,
+    }
+    impl State {
+        /// String value of the enum field names used in the ProtoBuf definition.
+        ///
+        /// The values are not transformed in any way and thus are considered stable
+        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+        pub fn as_str_name(&self) -> &'static str {
+            match self {
+                Self::Balanced => "BALANCED",
+                Self::Moving => "MOVING",
+                Self::Cancelling => "CANCELLING",
+                Self::Cancelled => "CANCELLED",
+            }
+        }
+        /// Creates an enum from field names used in the ProtoBuf definition.
+        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+            match value {
+                "BALANCED" => Some(Self::Balanced),
+                "MOVING" => Some(Self::Moving),
+                "CANCELLING" => Some(Self::Cancelling),
+                "CANCELLED" => Some(Self::Cancelled),
+                _ => None,
+            }
+        }
+    }
 }
 /// Checks a shard for consistency by having each replica compute a digest of the next range of its
 /// state at the same Raft log entry.
@@ -5191,6 +5303,9 @@ pub struct ReplicaComparison {
     /// The cursor of the next range. Unset after the last one, or if the replicas did not agree.
     #[prost(string, tag = "4")]
     pub next: ::prost::alloc::string::String,
+    /// A rough measure of the later ranges, for showing progress. It has no unit.
+    #[prost(uint64, tag = "5")]
+    pub size_left: u64,
 }
 /// The digest of one replica.
 #[allow(clippy::all)]
@@ -5252,16 +5367,18 @@ pub struct ClusterResponse {
     pub error_message: ::prost::alloc::string::String,
     #[prost(message, optional, tag = "20")]
     pub detail: ::core::option::Option<Detail>,
-    /// Absent for `move`, `drain`, `undrain`, `forget`, `rebalance` and `transfer_leaders`.
+    /// Absent for `move`, `drain`, `undrain`, `forget`, `rebalance`, `cancel_rebalance` and
+    /// `transfer_leaders`.
     #[prost(
         oneof = "cluster_response::Body",
-        tags = "3, 4, 5, 6, 7, 50, 51, 30, 31, 32"
+        tags = "3, 4, 5, 6, 7, 50, 51, 30, 31, 32, 33"
     )]
     pub body: ::core::option::Option<cluster_response::Body>,
 }
 /// Nested message and enum types in `ClusterResponse`.
 pub mod cluster_response {
-    /// Absent for `move`, `drain`, `undrain`, `forget`, `rebalance` and `transfer_leaders`.
+    /// Absent for `move`, `drain`, `undrain`, `forget`, `rebalance`, `cancel_rebalance` and
+    /// `transfer_leaders`.
     #[allow(clippy::all)]
     #[derive(Clone, PartialEq, ::prost::Oneof)]
     pub enum Body {
@@ -5285,6 +5402,8 @@ pub mod cluster_response {
         Compaction(super::CompactionProgress),
         #[prost(message, tag = "32")]
         SkippedEntry(super::SkippedEntry),
+        #[prost(message, tag = "33")]
+        RebalanceStatus(super::RebalanceStatus),
     }
 }
 /// The cluster's nodes, as seen by the responding node.

@@ -1899,6 +1899,10 @@ class BulkChange:
     """Why the change failed or is blocked. Unset otherwise."""
     rejected: int
     """Number of items not changed because of a quota or a conflict."""
+    expected: Optional[int]
+    """An estimate of what `found` will reach. Unset until the items are counted, which happens
+    alongside the change, and in a dry run.
+    """
 
     @classmethod
     def of(cls, wire: Mapping[str, Any]) -> BulkChange:
@@ -1919,6 +1923,7 @@ class BulkChange:
                 "updated": parse_timestamp(wire["updated"]),
                 "error": wire.get("error"),
                 "rejected": wire["rejected"],
+                "expected": wire.get("expected"),
             },
         )
 

@@ -596,7 +596,11 @@ pub fn fill(store: &Store) {
     put(store, Key::shard_meta(GROUP), &ShardMetaRow { restore, ..ShardMetaRow::default() });
     let migration = Some(MigrationRow { slot_move: slot_move(), transferred: true });
     let ranges = vec![(Slot(0), ShardId(0)), (Slot(300), ShardId(1))];
-    put(store, Key::slots(), &SlotsRow { shards: 3, ranges, last_migration: 4, migration });
+    put(
+        store,
+        Key::slots(),
+        &SlotsRow { shards: 3, ranges, last_migration: 4, migration, rebalance_slots: Some(1_365) },
+    );
     put(
         store,
         Key::owned(GROUP),

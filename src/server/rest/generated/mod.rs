@@ -120,6 +120,8 @@ pub(super) const ENDPOINTS: &[Endpoint] = endpoints![
     move_replica,
     verify_group,
     rebalance_cluster,
+    get_rebalance,
+    cancel_rebalance,
     get_activity,
     search
 ];
@@ -2216,6 +2218,39 @@ async fn rebalance_cluster(
 ) -> Result<StatusCode, Failure> {
     let request = rebalance.into_message();
     let action = Some(proto::cluster_request::Action::Rebalance(request));
+    let request = proto::ClusterRequest { action };
+    caller.call(request).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// Get the progress of a rebalance
+#[endpoint(
+    get, path = "/v1/cluster/rebalance", tag = "cluster",
+    responses((status = 200, description = "How many slots have moved", body = RebalanceStatus))
+)]
+async fn get_rebalance(caller: HttpCaller) -> Result<Response, Failure> {
+    let request = proto::RebalanceStatusRequest::default();
+    let action = Some(proto::cluster_request::Action::RebalanceStatus(request));
+    let request = proto::ClusterRequest { action };
+    let response = caller.call(request).await?;
+    let response = match response.body {
+        Some(proto::cluster_response::Body::RebalanceStatus(part)) => Some(part),
+        _ => None,
+    }
+    .ok_or_else(Failure::incomplete)?;
+    Ok(json_response(StatusCode::OK, &RebalanceStatus::from(response)))
+}
+
+/// Cancel a rebalance
+///
+/// The added shards stay, with the slots that they have received. Another rebalance continues.
+#[endpoint(
+    post, path = "/v1/cluster/rebalance/cancel", tag = "cluster",
+    responses((status = 204, description = "No further slots will start to move"))
+)]
+async fn cancel_rebalance(caller: HttpCaller) -> Result<StatusCode, Failure> {
+    let request = proto::CancelRebalance::default();
+    let action = Some(proto::cluster_request::Action::CancelRebalance(request));
     let request = proto::ClusterRequest { action };
     caller.call(request).await?;
     Ok(StatusCode::NO_CONTENT)

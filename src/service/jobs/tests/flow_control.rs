@@ -2,6 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use boomerang_schema::overlay::Write;
+use boomerang_schema::rows::jobs::KeyKind;
 use boomerang_wire::proto::waiting_on::Reason;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
@@ -522,6 +524,46 @@ async fn no_job_is_missed_while_the_shard_time_is_ahead() {
         assert!(!leases.is_empty(), "only {claimed} jobs were claimed");
         claimed += leases.len();
     }
+}
+
+/// The queue's index of delayed jobs starts with more jobs than one round reads.
+#[tokio::test(start_paused = true)]
+async fn overdue_backlog_delays_no_poll_and_hides_no_job() {
+    for has_matcher in [false, true] {
+        let fixture = Fixture::start(QueueSettings { partitions: Some(1), ..long_leases() }).await;
+        put_key(&fixture, "a", paused()).await;
+        if has_matcher {
+            assert_eq!(claim_all(&fixture).await, []);
+        }
+        let job = |name, priority, delay_ms| NewJob { priority, delay_ms, ..keyed(name) };
+        for _ in 0..3 {
+            fixture.submit(vec![job("a", 0, 1_000); 200]).await;
+        }
+        fixture.submit([job("b1", 5, 2_000), job("c", 9, 2_000)]).await;
+        sleep(3 * SECOND).await;
+        fixture.submit([job("b2", 5, 0)]).await;
+        let first = fixture.poll(poll_request(1, 0)).await;
+        assert_eq!(
+            names(&first),
+            "b1",
+            "the scan should not have reached c, but b keeps its order"
+        );
+        sleep(SECOND / 10).await;
+        assert_eq!(names(&claim_all(&fixture).await), "c b2", "has_matcher: {has_matcher}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn deletion_reads_only_the_keys_with_overrides() {
+    let fixture = Fixture::start(with_partitions(1)).await;
+    put_key(&fixture, "a", paused()).await;
+    let node = &fixture.test_node.node;
+    let partition = fixture.queue().partition(0);
+    let group = node.proposer.slots().slot_map().slots.group_of(partition.slot);
+    let hash = KeyKind::Concurrency.hash_key("b").unwrap();
+    let unreadable = Key::concurrency_key(group, partition, hash).into();
+    node.store.write_state([(unreadable, Write::Put(Vec::new()))]).unwrap();
+    fixture.delete().await.unwrap();
 }
 
 const MODEL_KEYS: [&str; 4] = ["", "a", "b", "c"];

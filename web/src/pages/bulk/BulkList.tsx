@@ -1,5 +1,6 @@
 import { call } from "../../api/client";
 import { useApi } from "../../api/queries";
+import type { Api } from "../../api/types";
 import { formatNumber } from "../../lib/format";
 import { t } from "../../texts";
 import { Badge } from "../../ui/Badge";
@@ -8,6 +9,9 @@ import { EmptyState, Page } from "../../ui/Page";
 import { PagedTable, usePaging } from "../../ui/PagedTable";
 import { Time } from "../../ui/Time";
 import { ActionButton } from "../../ui/buttons";
+
+/** Unknown while a running change is still counting its items. */
+const total = (change: Api["BulkChange"]) => (change.state === "running" ? change.expected : change.found);
 
 export function BulkList() {
   const query = useApi("get /v1/bulk", { cursor: usePaging().cursor }, { pollMs: 1000 });
@@ -29,7 +33,7 @@ export function BulkList() {
               </>
             ),
           ],
-          [t.changed, (change) => <Meter value={change.done} max={change.found} />, 3.6],
+          [t.changed, (change) => <Meter value={change.done} max={total(change)} />, 3.6],
           [t.bulk.tooLate, (change) => formatNumber(change.too_late), 1.5],
           [t.bulk.notFound, (change) => formatNumber(change.not_found)],
           [t.bulk.rejected, (change) => formatNumber(change.rejected), 1.5],

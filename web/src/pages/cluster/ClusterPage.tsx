@@ -10,6 +10,7 @@ import { EmptyState, Page } from "../../ui/Page";
 import { Table } from "../../ui/Table";
 import { DialogButton } from "../../ui/buttons";
 import { NodeTable } from "./NodeTable";
+import { RebalanceNotice } from "./RebalanceNotice";
 import { VerifyDialog } from "./VerifyDialog";
 import { MoveReplica, Rebalance } from "./forms";
 import { shardName } from "./shardName";
@@ -40,6 +41,7 @@ export function ClusterPage() {
         )
       }
     >
+      <RebalanceNotice />
       <NodeTable manageable={manageable} />
       <Filters
         filters={[
