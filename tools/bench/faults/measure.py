@@ -139,7 +139,8 @@ class Application:
         self.read_events()
         recent = [event for event in self.events if event.start > since and not event.error]
         # Ticks count as one more caller.
-        callers = {event.name.split("/")[1] for event in recent if event.kind != "attempt" or self.is_tick(event)}
+        calls = [event for event in recent if event.kind not in ("attempt", "start") or self.is_tick(event)]
+        callers = {event.name.split("/")[1] for event in calls}
         has_waited = any(event.kind == "wait" for event in recent)
         return len(callers) == CALLERS + 1 and has_waited
 

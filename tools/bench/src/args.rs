@@ -271,11 +271,35 @@ Examples:
     Logins(LoginsBench),
     /// Create tasks and run jobs until killed, and print each call's duration as JSON
     ///
-    /// tools/bench/faults/run starts this command, and injects faults meanwhile.
+    /// tools/bench/faults/run and tests/runbooks/run start this command, and inject faults
+    /// meanwhile.
     #[command(after_help = "\
 Examples:
   boomerang-bench application default 8")]
     Application(ApplicationBench),
+    /// Load or list the data set on which tests/runbooks/run tests maintenance
+    #[command(
+        subcommand,
+        after_help = "\
+Examples:
+  boomerang-bench backlog load 2000000
+  boomerang-bench backlog list"
+    )]
+    Backlog(BacklogCommand),
+}
+
+#[derive(Debug, Subcommand)]
+pub enum BacklogCommand {
+    /// Create the data set, and print the kind and ID of each item
+    ///
+    /// It has SIZE jobs of 1 KiB in the queue 'large', SIZE tasks that are due in over a month, and
+    /// a twentieth as many each of suspended jobs and dead letters. The nodes must allow callbacks
+    /// to 127.0.0.1:1.
+    Load { size: u64 },
+    /// Print the kind and ID of each item that the cluster has
+    List,
+    /// Print the shard that stores the queue 'large'
+    Shard,
 }
 
 impl BenchCommand {
@@ -293,7 +317,7 @@ impl BenchCommand {
             | BenchCommand::Failover(_)
             | BenchCommand::Overload(_)
             | BenchCommand::Logins(_) => true,
-            BenchCommand::Application(_) => false,
+            BenchCommand::Application(_) | BenchCommand::Backlog(_) => false,
         }
     }
 }
@@ -304,6 +328,15 @@ pub struct ApplicationBench {
     pub queue: String,
     /// How long each job runs
     pub job_seconds: u64,
+    /// Make the tasks due in 0.5s instead of a day, and receive their callbacks at this address
+    #[arg(long, value_name = "HOST:PORT")]
+    pub listen: Option<String>,
+    /// Also submit and run jobs in the large queue of 'backlog load'
+    #[arg(long)]
+    pub backlog: bool,
+    /// How long each caller pauses between its calls [default: 100ms for most callers]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+    pub pause: Option<Duration>,
 }
 
 /// Options for the callback receiver and for a closed-loop load, which sends a new request only

@@ -15,6 +15,7 @@
 
 mod application;
 mod args;
+mod backlog;
 mod backup;
 mod cores;
 mod cost;
@@ -85,6 +86,7 @@ async fn run(command: BenchCommand, global: &Global, output: &Output) -> Result<
             BenchCommand::Application(args) => {
                 return Box::pin(application::run(args, global)).await;
             }
+            BenchCommand::Backlog(command) => return Box::pin(backlog::run(command, global)).await,
             BenchCommand::Register(args) => register::run(args, global).await,
             BenchCommand::Fire(args) => fire::run(args, global).await,
             BenchCommand::Drain(args) => drain::run(args, global).await,

@@ -30,6 +30,9 @@ use boomerang_wire::proto::{self, finish_job_request::Outcome};
 use boomerang_wire::responses::ResponseMessage;
 use boomtool::{Global, ToolError, millis};
 
+/// The handler of the jobs that [`Producer`] submits.
+pub(super) const HANDLER: &str = "bench";
+
 /// Maximum number of jobs per submission request.
 const BATCH_JOBS: usize = 500;
 /// Maximum total payload size per submission request.
@@ -54,12 +57,8 @@ pub(super) async fn run(args: WorkBench, global: &Global) -> Result<Report, Tool
         configuration[name] = value;
     }
     let claims = Arc::new(Arrivals::with_capacity(jobs));
-    let producer = Producer {
-        client: Client::connect(nodes.options()).await?,
-        payloads: Payloads::new(payload),
-        batch: (BATCH_BYTES / payload.max(1)).clamp(1, BATCH_JOBS),
-        progress: Progress::start(quiet, claims.clone()),
-    };
+    let client = Client::connect(nodes.options()).await?;
+    let producer = Producer::new(client, payload, Progress::start(quiet, claims.clone()));
     // The queues are not deleted afterwards, so fixed names keep them from accumulating over test
     // runs. The names include the partition count, because a queue's partition count cannot change.
     let active_queue = format!("boomerang-bench-{partitions}");
@@ -151,7 +150,7 @@ fn violations(completed: u64, claim_stats: &DeliveryStats) -> Vec<String> {
 }
 
 /// Submits the jobs.
-struct Producer {
+pub(super) struct Producer {
     client: Client,
     payloads: Payloads,
     /// Jobs per request.
@@ -160,6 +159,11 @@ struct Producer {
 }
 
 impl Producer {
+    pub fn new(client: Client, payload_bytes: usize, progress: Progress) -> Self {
+        let batch = (BATCH_BYTES / payload_bytes.max(1)).clamp(1, BATCH_JOBS);
+        Self { client, payloads: Payloads::new(payload_bytes), batch, progress }
+    }
+
     /// Creates or purges a queue, then adds `jobs` background jobs. No worker should be able to
     /// claim them, because either the queue is paused or the jobs are not yet due.
     async fn prepare(
@@ -192,7 +196,7 @@ impl Producer {
     }
 
     /// Submits `jobs` jobs, stopping at the first failure.
-    async fn submit(&self, queue: &str, jobs: u64, due_times: DueTimes) -> RegistrationStats {
+    pub async fn submit(&self, queue: &str, jobs: u64, due_times: DueTimes) -> RegistrationStats {
         self.progress.phase("submitting", jobs);
         let started_at = Instant::now();
         let mut total = RegistrationStats::new();
@@ -257,7 +261,7 @@ impl Producer {
         };
         let input = proto::JobInput {
             payload: self.payloads.get(number),
-            handler: "bench".into(),
+            handler: HANDLER.into(),
             ..Default::default()
         };
         proto::NewJob { input: Some(input), delay_ms, due_ms, ..Default::default() }
