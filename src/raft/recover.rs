@@ -163,6 +163,7 @@ fn ownership_change(mut request: Request) -> Option<Request> {
             MigrationPhase::Probe
             | MigrationPhase::Import(_)
             | MigrationPhase::Clear { .. }
+            | MigrationPhase::ClearRange { .. }
             | MigrationPhase::ConfigureFeeds(_) => return None,
         },
         _ => return None,

@@ -119,6 +119,13 @@ impl<'a> Overlay<'a> {
         Ok(())
     }
 
+    /// Like [`Overlay::prefetch`], without reading, for keys that are known not to be stored.
+    pub fn assume_missing(&mut self, keys: Vec<Key>) {
+        self.prefetched.clear();
+        debug_assert!(keys.iter().all(|key| !matches!(self.contains(key), Ok(true))));
+        self.prefetched.extend(keys.into_iter().map(|key| (key, None)));
+    }
+
     pub fn get<K: StateRow>(&self, key: &RowKey<K>) -> Result<Option<K::Value>, StoreError> {
         self.get_encoded(key)?.map(|bytes| codec::decode(&bytes)).transpose()
     }
@@ -236,10 +243,14 @@ impl<'a> Overlay<'a> {
         }
     }
 
-    /// Do not use this for write-once rows, which need puts and deletes to alternate strictly. A
-    /// range deletion cannot guarantee that, because Raft log replay combines many batches into one
-    /// write without preserving their order.
+    /// A write-once row in the range may be written again afterwards. A SingleDelete then removes
+    /// only that write, but the range deletion still hides the earlier one.
     pub fn delete_range<K: StateRow>(&mut self, KeyRange { from, until, .. }: KeyRange<K>) {
+        self.delete_between(from, until);
+    }
+
+    /// Like [`Overlay::delete_range`], for any kind of row.
+    pub fn delete_between(&mut self, from: Key, until: Key) {
         self.meter.spend(1);
         // A deletion is stored under its start key, so merge it with one that has the same start.
         let previous_end = match self.writes.remove(&from) {

@@ -13,24 +13,26 @@
 use std::sync::Arc;
 
 use boomerang_base::blocking;
-use boomerang_core::{GroupId, Invalid, NamespaceId, Owner, Partition, QueueName, SLOTS, Slot};
+use boomerang_core::{GroupId, Invalid, Owner};
 use boomerang_schema::{StoreError, codec};
 use boomerang_wire::operations::{effect, is_not_leader, operation, target};
 use boomerang_wire::peer::{
     forward_request, forward_response, grant_quota_response, identify_request, identify_response,
-    list_partial_response, log_response, partition_request, place_run_request,
+    list_partial_response, log_response,
 };
 use boomerang_wire::proto::boomerang_envelope::Payload;
 use boomerang_wire::responses::ResponseMessage;
 use boomerang_wire::routing::{Access, RoutingContext, Target};
 use boomerang_wire::{decode_envelope, encode_envelope, peer};
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use futures::{FutureExt, TryFutureExt};
 use tonic::Status;
 
 use crate::auth::authenticator::ClaimedIdentity;
 use crate::auth::sessions::Session;
 use crate::jobs::logs::local;
+use crate::node::Node;
 use crate::problem::Problem;
 use crate::quotas::messages::{QuotaDemand, owner_from_proto};
 use crate::quotas::usage;
@@ -58,36 +60,14 @@ fn decode_group(group: u32) -> Result<GroupId, Status> {
     u16::try_from(group).map(GroupId).map_err(|_| Status::invalid_argument("group: out of range"))
 }
 
-/// The slot that a request between nodes acts on, if it has one.
-fn slot_of(request: &forward_request::Request, namespace: NamespaceId) -> Option<Slot> {
-    use forward_request::Request;
-    use partition_request::Action;
-    match request {
-        Request::Partition(request) => match request.action.as_ref()? {
-            // These go to the system shard.
-            Action::Put(_) | Action::Pause(_) | Action::Create(_) | Action::Renew(_) => None,
-            Action::Submit(_)
-            | Action::Claim(_)
-            | Action::CloseClaim(_)
-            | Action::Count(_)
-            | Action::FindKey(_)
-            | Action::History(_)
-            | Action::PutKey(_)
-            | Action::ListKeys(_)
-            | Action::Purge(_)
-            | Action::Close(_) => {
-                let queue: QueueName = request.queue.parse().ok()?;
-                Some(Partition::new(namespace, &queue, u8::try_from(request.partition).ok()?).slot)
-            }
-        },
-        Request::PlaceRun(request) if request.action() != place_run_request::Action::Catalog => {
-            u16::try_from(request.slot).ok().filter(|slot| *slot < SLOTS).map(Slot)
-        }
-        Request::Notify(request) => {
-            u16::try_from(request.slot).ok().filter(|slot| *slot < SLOTS).map(Slot)
-        }
-        _ => None,
-    }
+/// Returns the request's shard, if it determines one, and the future that executes it.
+fn prepare<'a, R: Forwardable>(
+    request: R,
+    node: &'a Arc<Node>,
+    session: &'a Arc<Session>,
+    wrap: fn(R::Response) -> forward_response::Result,
+) -> (Option<GroupId>, BoxFuture<'a, Result<forward_response::Result, Problem>>) {
+    (request.shard(node, session), request.execute(node, session).map_ok(wrap).boxed())
 }
 
 pub struct PeerHandler {
@@ -152,33 +132,24 @@ impl PeerHandler {
         let senders_group = decode_group(request.group)?;
         let request =
             request.request.ok_or_else(|| Status::invalid_argument("request: is missing"))?;
-        // The handler finds the shard in this node's slot map, which can differ from the sender's
-        // during a migration. Check that shard, so that the sender retries if it is led elsewhere.
-        let group = slot_of(&request, session.caller.owner.namespace)
-            .map_or(senders_group, |slot| node.slots().group_of(slot));
-        let work = match request {
+        let (group, work) = match request {
             Request::Envelope(bytes) => {
                 return self
                     .execute_envelope(session.clone(), decode_payload(bytes)?)
                     .boxed()
                     .await;
             }
-            Request::Partition(request) => {
-                request.execute(node, session).map_ok(Response::Partition).boxed()
-            }
-            Request::PlaceRun(request) => {
-                request.execute(node, session).map_ok(Response::PlaceRun).boxed()
-            }
-            Request::Notify(request) => {
-                request.execute(node, session).map_ok(Response::Notify).boxed()
-            }
+            Request::Partition(request) => prepare(request, node, session, Response::Partition),
+            Request::PlaceRun(request) => prepare(request, node, session, Response::PlaceRun),
+            Request::Notify(request) => prepare(request, node, session, Response::Notify),
             Request::RecordOutcome(request) => {
-                request.execute(node, session).map_ok(Response::RecordOutcome).boxed()
+                prepare(request, node, session, Response::RecordOutcome)
             }
-            Request::ShardFeed(request) => {
-                request.execute(node, session).map_ok(Response::ShardFeed).boxed()
-            }
+            Request::ShardFeed(request) => prepare(request, node, session, Response::ShardFeed),
         };
+        // The handler finds the shard in this node's slot map, which can differ from the sender's
+        // during a migration. Check that shard, so that the sender retries if it is led elsewhere.
+        let group = group.unwrap_or(senders_group);
         if !node.router.can_serve(group, Access::Read).await {
             return Ok(Response::NotLeader(self.leader_hint(group)));
         }

@@ -1276,6 +1276,32 @@ mod tests {
         compare(&RocksEngine::open_read_only(temp.path()).unwrap());
     }
 
+    /// Each key meets the flushes at other points of the same history.
+    #[test]
+    fn write_once_row_stays_deleted_after_a_range_deletion() {
+        let temp = tempfile::tempdir().unwrap();
+        let store = crate::Store::open(temp.path()).unwrap();
+        let key = |n: u8| Key::group_range(GroupId(1)).0.join(&[1, n]);
+        for flushes in 0..16 {
+            let history = [
+                Write::PutOnce(vec![1]),
+                Write::DeleteRange(key(flushes + 1)),
+                Write::PutOnce(vec![2]),
+                Write::DeleteOnce,
+            ];
+            for (position, write) in history.into_iter().enumerate() {
+                store.write_state([(key(flushes), write)]).unwrap();
+                if flushes >> position & 1 == 1 {
+                    store.flush_state(true).unwrap();
+                }
+            }
+            assert_eq!(store.engine.get(&key(flushes)).unwrap(), None);
+        }
+        store.flush_state(true).unwrap();
+        store.engine.compact_state();
+        assert!((0..16).all(|n| store.engine.get(&key(n)).unwrap().is_none()));
+    }
+
     #[test]
     fn multi_get_reads_consistent_snapshot() {
         let temp = tempfile::tempdir().unwrap();

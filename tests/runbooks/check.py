@@ -1,7 +1,7 @@
 """Checks that the runbooks lose nothing, and reports how they affected the application.
 
-Usage: check.py backlog SINCE   Check that every loaded item is still stored or has run, and wait
-                                until every part of the application has worked after SINCE.
+Usage: check.py backlog         Check that every loaded item is still stored or has run.
+       check.py working SINCE   Wait until every part of the application has worked after SINCE.
        check.py application     Check that every acknowledged task and job has run.
        check.py report [--timed]
                                 Print a table, and check the rebalance. --timed adds its time limits.
@@ -71,7 +71,9 @@ def overlaps(event, start, end):
     return event.start <= end and event.end >= start
 
 
-def wait_until_working(events, since):
+def wait_until_working(since):
+    events = Events()
+
     def idle_parts():
         recent = [event for event in events.successful(*RUNS, *CALLS) if event.start > float(since)]
         callers = {int(event.name.split("/")[1]) for event in recent if event.kind in CALLS}
@@ -81,7 +83,7 @@ def wait_until_working(events, since):
     events.wait_until_empty(idle_parts, "parts of the application do not work")
 
 
-def check_backlog(since):
+def check_backlog():
     loaded = set(read_lines("loaded"))
     assert loaded, "the backlog should not be empty"
     unlisted = loaded.difference(read_lines("listed"))
@@ -91,7 +93,6 @@ def check_backlog(since):
     events = Events()
     events.wait_until_empty(lambda: events.not_run(jobs), "jobs of the backlog are lost")
     print("the backlog is complete:", dict(collections.Counter(line.split()[0] for line in loaded)))
-    wait_until_working(events, since)
 
 
 def check_application():
@@ -178,5 +179,10 @@ def check_rebalance(phases, is_timed):
         sys.exit(f"error: while adding shards, {'; '.join(problems)}")
 
 
-COMMANDS = {"backlog": check_backlog, "application": check_application, "report": report}
+COMMANDS = {
+    "backlog": check_backlog,
+    "working": wait_until_working,
+    "application": check_application,
+    "report": report,
+}
 COMMANDS[sys.argv[1]](*sys.argv[2:])

@@ -130,8 +130,12 @@ check_cluster() {
     local start=$(now)
     wait_until has_only_expected_tasks
     wait_until is_delivering
-    wait_until list_backlog
-    check backlog "$start"
+    # Listing a large backlog takes longer than a runbook. An item that is lost stays lost.
+    if [[ ! -v BENCHMARK || -v IS_LAST_CHECK ]]; then
+        wait_until list_backlog
+        check backlog
+    fi
+    check working "$start"
     register >>tasks
     # Comes last, so that any one node has every write from before this time.
     ON_EVERY_NODE=$(now)
@@ -180,6 +184,7 @@ boomerang-bench application default 0 --listen "$RECEIVER" --backlog --pause "$P
 if [[ $PART == rebalance ]]; then
     run 'Grow from one node to three'
     phase 'Load three nodes' load_backlog
+    IS_LAST_CHECK=1
     add_shards
     finish
     exit
@@ -230,6 +235,7 @@ run 'Upgrade'
 if [[ -v NEXT_FORMAT ]]; then
     for n in 1 2 3; do wait_until jq -e ".format == $NEXT_FORMAT" "node-$n/data/boomerang.json"; done
 fi
+IS_LAST_CHECK=1
 check_cluster
 
 finish

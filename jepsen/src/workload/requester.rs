@@ -142,7 +142,7 @@ impl Requester {
         let request = proto::CancellationRequest { task_id: task.to_string() };
         // The history does not distinguish a finished task from one that is not found.
         let response = self.client.call(request).map(|response| match response {
-            Ok(response) if response.duplicate => Ok(CallResult::NotFound),
+            Ok(response) if response.duplicate => Err(already_cancelled()),
             Ok(response) => Ok(match response.occurrence.zip(response.attempt) {
                 Some((occurrence, attempt)) => CallResult::CancelledTooLate { occurrence, attempt },
                 None => CallResult::Cancelled,
@@ -251,6 +251,13 @@ impl Requester {
         let call = Call::List { client: self.client_id.to_string() };
         self.record_ok(call, pages, |tasks| CallResult::Listed { tasks: tasks.clone() }).await;
     }
+}
+
+/// An unknown outcome, because the call may have cancelled the task itself, on a leader that failed
+/// before it had stored the response.
+pub(crate) fn already_cancelled() -> ClientError {
+    let reason = "the task was already cancelled, perhaps by this call".into();
+    ClientError::ConnectionLost { address: "the leader".into(), reason }
 }
 
 /// Converts a rejection that reports the state of the task, and returns any other error.

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use boomerang_core::{GroupId, Policy, ShardId, SlotMove, SlotSet};
 use boomerang_schema::rows::migration::{CopyPosition, ImportTotals};
+use boomerang_schema::table::StateKey;
 use boomerang_shard::{CopySource, Import, Migration, MigrationPhase, PhaseOutcome};
 use bytes::Bytes;
 use futures::future::{BoxFuture, try_join};
@@ -210,7 +211,14 @@ impl PhaseSender<'_> {
     async fn clear(&self, shard: ShardId) -> Result<(), RequestError> {
         let mut page = self.read(shard, CopyPosition::start(0), true).await?;
         loop {
-            let keys: Vec<Bytes> = page.rows.into_iter().map(|(key, _)| key).collect();
+            let mut keys: Vec<Bytes> = page.rows.into_iter().map(|(key, _)| key).collect();
+            // If the page ends within a large queue, one entry deletes the rest of that table.
+            if let Some(start) = start_of_last_range(&keys, self.page_rows_max.div_ceil(2)) {
+                let range = MigrationPhase::ClearRange { key: keys[start].clone() };
+                if self.send(shard, range).await? == PhaseOutcome::Done {
+                    keys.truncate(start);
+                }
+            }
             let delete = async {
                 if keys.is_empty() {
                     return Ok(());
@@ -226,6 +234,17 @@ impl PhaseSender<'_> {
             ((), page) = try_join(delete, self.read(shard, page.next, true)).await?;
         }
     }
+}
+
+/// The position of the first of the last keys that [`MigrationPhase::ClearRange`] deletes together,
+/// if they are at least `keys_min`.
+fn start_of_last_range(keys: &[Bytes], keys_min: usize) -> Option<usize> {
+    const ANY_GROUP: [u8; 2] = [0, 1];
+    let last = keys.last()?;
+    let (_, parsed) = StateKey::parse(&[&ANY_GROUP, &last[..]].concat())?;
+    let prefix = &last[..parsed.same_slot_prefix_len()? - ANY_GROUP.len()];
+    let start = keys.partition_point(|key| !key.starts_with(prefix));
+    (keys.len() - start >= keys_min).then_some(start)
 }
 
 /// A copy in progress.

@@ -3,14 +3,14 @@
 
 use std::sync::Arc;
 
-use boomerang_core::{GroupId, Partition};
+use boomerang_core::{GroupId, Partition, SLOTS, Slot};
 use boomerang_wire::operations::{self, Request, jobs_effect, keyed_effect, operation};
 use boomerang_wire::peer::forward_request::Request as Sent;
 use boomerang_wire::peer::forward_response::Result as Received;
 use boomerang_wire::peer::{self, partition_request, place_run_request};
 use boomerang_wire::proto::boomerang_envelope::Payload;
 use boomerang_wire::responses::{ResponseMessage, ResponseStatus};
-use boomerang_wire::routing::Effect;
+use boomerang_wire::routing::{Effect, RoutingContext, Target};
 use boomerang_wire::{decode_envelope, encode_envelope};
 use futures::future::BoxFuture;
 
@@ -26,6 +26,10 @@ pub(crate) trait Forwardable: Clone + Send + Sync + 'static {
     type Response: Send + 'static;
 
     fn effect(&self) -> Effect;
+
+    /// The shard that has the request's data according to this node's slot map, if the request
+    /// itself determines one.
+    fn shard(&self, node: &Node, session: &Session) -> Option<GroupId>;
 
     /// `Some` if the request is executed through [`once`].
     fn recording(&self, node: &Node, session: &Session) -> Option<Recording>;
@@ -52,6 +56,14 @@ impl Forwardable for Box<Payload> {
 
     fn effect(&self) -> Effect {
         operations::effect(self)
+    }
+
+    fn shard(&self, node: &Node, session: &Session) -> Option<GroupId> {
+        let context = RoutingContext { owner: Some(session.caller.owner), slots: &node.slots() };
+        match operations::target(self, &context) {
+            Target::Leader(group, _) => Some(group),
+            _ => None,
+        }
     }
 
     fn recording(&self, node: &Node, session: &Session) -> Option<Recording> {
@@ -91,15 +103,19 @@ impl Forwardable for Box<Payload> {
 }
 
 /// Declares the requests that only nodes can send: their variant in `ForwardRequest` and
-/// `ForwardResponse`, their messages, their method of [`Executor`], their effect and their
-/// recording.
+/// `ForwardResponse`, their messages, their method of [`Executor`], their effect, their slot
+/// and their recording.
 macro_rules! peer_requests {
-    ($($variant:ident($request:ident) => $response:ident, $handler:ident, $effect:path, $recording:path;)*) => {
+    ($($variant:ident($request:ident) => $response:ident, $handler:ident, $effect:path, $slot:path, $recording:path;)*) => {
         $(impl Forwardable for peer::$request {
             type Response = peer::$response;
 
             fn effect(&self) -> Effect {
                 $effect(self)
+            }
+
+            fn shard(&self, node: &Node, session: &Session) -> Option<GroupId> {
+                $slot(session, self).map(|slot| node.slots().group_of(slot))
             }
 
             fn recording(&self, node: &Node, session: &Session) -> Option<Recording> {
@@ -141,12 +157,13 @@ macro_rules! peer_requests {
 
 peer_requests! {
     Partition(PartitionRequest) => PartitionResponse, partition, partition_effect,
-        partition_recording;
-    PlaceRun(PlaceRunRequest) => PlaceRunResponse, place_run, place_run_effect, unrecorded;
-    ShardFeed(ShardFeedRequest) => ShardFeedResponse, shard_feed, idempotent, unrecorded;
-    Notify(NotifyRequest) => NotifyResponse, notify, idempotent, unrecorded;
-    RecordOutcome(RecordOutcomeRequest) => RecordOutcomeResponse, record_outcome, idempotent,
+        partition_slot, partition_recording;
+    PlaceRun(PlaceRunRequest) => PlaceRunResponse, place_run, place_run_effect, run_slot,
         unrecorded;
+    ShardFeed(ShardFeedRequest) => ShardFeedResponse, shard_feed, idempotent, no_slot, unrecorded;
+    Notify(NotifyRequest) => NotifyResponse, notify, idempotent, notified_slot, unrecorded;
+    RecordOutcome(RecordOutcomeRequest) => RecordOutcomeResponse, record_outcome, idempotent,
+        no_slot, unrecorded;
 }
 
 /// Starts a handler, unless the node has shut down.
@@ -158,6 +175,44 @@ fn with_executor<A: Send + 'static>(
         Ok(executor) => start(executor),
         Err(problem) => Box::pin(async { Err(problem) }),
     }
+}
+
+fn partition_slot(session: &Session, request: &peer::PartitionRequest) -> Option<Slot> {
+    use partition_request::Action;
+    match request.action.as_ref()? {
+        // These go to the system shard.
+        Action::Put(_) | Action::Pause(_) | Action::Create(_) | Action::Renew(_) => None,
+        Action::Submit(_)
+        | Action::Claim(_)
+        | Action::CloseClaim(_)
+        | Action::Count(_)
+        | Action::FindKey(_)
+        | Action::History(_)
+        | Action::PutKey(_)
+        | Action::ListKeys(_)
+        | Action::Purge(_)
+        | Action::Close(_) => {
+            let queue = request.queue.parse().ok()?;
+            let number = u8::try_from(request.partition).ok()?;
+            Some(Partition::new(session.caller.owner.namespace, &queue, number).slot)
+        }
+    }
+}
+
+fn run_slot(_: &Session, request: &peer::PlaceRunRequest) -> Option<Slot> {
+    parse_slot(request.slot).filter(|_| request.action() != place_run_request::Action::Catalog)
+}
+
+fn notified_slot(_: &Session, request: &peer::NotifyRequest) -> Option<Slot> {
+    parse_slot(request.slot)
+}
+
+fn no_slot<R>(_: &Session, _: &R) -> Option<Slot> {
+    None
+}
+
+fn parse_slot(number: u32) -> Option<Slot> {
+    u16::try_from(number).ok().filter(|slot| *slot < SLOTS).map(Slot)
 }
 
 fn partition_effect(request: &peer::PartitionRequest) -> Effect {

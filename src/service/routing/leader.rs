@@ -152,7 +152,7 @@ pub(crate) fn route_to_leader<'a, R: Forwardable>(
     node: &'a Arc<Node>,
     session: &'a Arc<Session>,
     request: R,
-    group: GroupId,
+    mut group: GroupId,
     access: Access,
 ) -> BoxFuture<'a, Result<R::Response, Problem>> {
     Box::pin(async move {
@@ -201,6 +201,8 @@ pub(crate) fn route_to_leader<'a, R: Forwardable>(
             if !deadline.wait(&node.router, group).await {
                 return finish(Err(node.router.not_leader(group)), unknown_outcome);
             }
+            // The leader of the old shard rejects the request once its slot has migrated.
+            group = request.shard(node, session).unwrap_or(group);
         }
     })
 }
@@ -256,10 +258,12 @@ mod tests {
     };
     use boomerang_wire::responses::ResponseMessage;
 
+    use super::{Access, GroupId, send_to_leader};
     use crate::problem::Problem;
     use crate::routing::forward;
     use crate::test_util::{
-        REMOTE_SHARD, ScriptedResponse, TestNode, assert_problem, remote_task, unknown_id,
+        REMOTE_SHARD, ScriptedResponse, TestNode, assert_problem, local_task, remote_task,
+        unknown_id,
     };
 
     fn rejection<A: ResponseMessage + Default>(code: Code) -> A {
@@ -299,6 +303,18 @@ mod tests {
             assert_eq!(response.map(|_| ()).map_err(|problem| problem.code), expected, "{name}");
             assert_eq!(peer.requests().len(), tries, "{name}");
         }
+    }
+
+    /// The request is routed as if this node's slot map had changed after the first try.
+    #[tokio::test(start_paused = true)]
+    async fn retry_follows_the_slot_to_its_new_shard() {
+        let script = std::iter::repeat_with(|| ScriptedResponse::NotLeader).take(1_000);
+        let (fixture, peer) = TestNode::start().await.with_scripted_leader(script);
+        let session = fixture.client_without_redirects();
+        let old_shard = GroupId::of_shard(REMOTE_SHARD);
+        let sent = send_to_leader(&fixture.node, &session, local_task(), old_shard, Access::Write);
+        sent.await.unwrap();
+        assert_eq!(peer.requests().len(), 1);
     }
 
     #[tokio::test(start_paused = true)]

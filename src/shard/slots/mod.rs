@@ -102,6 +102,11 @@ pub enum MigrationPhase {
     Abandon {
         slots: SlotSet,
     },
+    /// Like `Clear`, for the row with this key and the adjacent rows of its slot, however many they
+    /// are. See [`table::StateKey::same_slot_prefix_len`]. Ignored if each row must be subtracted.
+    ClearRange {
+        key: Bytes,
+    },
 }
 
 impl MigrationPhase {
@@ -111,7 +116,7 @@ impl MigrationPhase {
             Self::Release { .. } => "release",
             Self::Import(_) => "import",
             Self::Acquire { .. } => "acquire",
-            Self::Clear { .. } => "clear",
+            Self::Clear { .. } | Self::ClearRange { .. } => "clear",
             Self::ConfigureFeeds(_) => "configure_feeds",
             Self::Track { .. } => "track",
             Self::Prepare { .. } => "prepare",
@@ -346,10 +351,16 @@ impl Shard<'_, '_> {
                 self.clear_rows(&keys, &owned.slots, owned.uncounted_migration != number)?;
                 PhaseOutcome::Done
             }
+            MigrationPhase::ClearRange { key }
+                if owned.last_migration == number && owned.uncounted_migration == number =>
+            {
+                self.clear_range(&key, &owned.slots)?
+            }
             MigrationPhase::Abandon { slots } => self.abandon(owned, number, &slots),
             MigrationPhase::Import(_)
             | MigrationPhase::Deduct(_)
-            | MigrationPhase::Clear { .. } => PhaseOutcome::Ignored,
+            | MigrationPhase::Clear { .. }
+            | MigrationPhase::ClearRange { .. } => PhaseOutcome::Ignored,
         };
         Ok(Reply::Migration(Box::new(outcome)))
     }

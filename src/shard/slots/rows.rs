@@ -5,7 +5,7 @@ use std::mem;
 
 use boomerang_core::{IdempotencyHash, InstantMs, SlotSet};
 use boomerang_faults::Fault;
-use boomerang_schema::keys::Key;
+use boomerang_schema::keys::{Key, prefix_end};
 use boomerang_schema::rows::migration::ImportTotals;
 use boomerang_schema::rows::workflows::RunRow;
 use boomerang_schema::rows::{IdempotencyRow, TaskRow};
@@ -69,7 +69,12 @@ impl Shard<'_, '_> {
         }
         let rows = rows.into_iter().map(|(key, value)| Ok((self.parse_migrated_key(&key)?, value)));
         let rows = rows.collect::<Result<Vec<ImportedRow>, StoreError>>()?;
-        self.rows.prefetch(rows.iter().map(|((key, _), _)| key.clone()).collect())?;
+        let keys = rows.iter().map(|((key, _), _)| key.clone()).collect();
+        // A copy starts without rows in these slots, and its scan passes each key once.
+        match from.scan_from {
+            Some(_) => self.rows.assume_missing(keys),
+            None => self.rows.prefetch(keys)?,
+        }
         let (idempotency_keys, others) =
             rows.into_iter().partition(|((_, key), _)| matches!(key, StateKey::Idempotency(_)));
         self.import_idempotency_keys(idempotency_keys)?;
@@ -190,6 +195,23 @@ impl Shard<'_, '_> {
             self.rows.delete_encoded(key, flags);
         }
         Ok(())
+    }
+
+    /// Tasks and idempotency keys, which [`Self::clear_rows`] must read, are not sorted by slot.
+    pub(super) fn clear_range(
+        &mut self,
+        key: &[u8],
+        owned: &SlotSet,
+    ) -> Result<PhaseOutcome, StoreError> {
+        let (key, parsed) = self.parse_migrated_key(key)?;
+        let is_left_behind = parsed.slot().is_some_and(|slot| !owned.contains(slot));
+        let Some(length) = parsed.same_slot_prefix_len().filter(|_| is_left_behind) else {
+            return Ok(PhaseOutcome::Ignored);
+        };
+        let prefix = &key.as_ref()[..length];
+        let until = prefix_end(prefix).expect("no tag is 255");
+        self.rows.delete_between(Key::from_stored(prefix.to_vec()), Key::from_stored(until));
+        Ok(PhaseOutcome::Done)
     }
 
     /// Adds a row to the counters that include it (`change` is 1) or subtracts it (-1).

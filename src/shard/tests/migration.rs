@@ -79,6 +79,11 @@ impl Copy {
 
 fn clear(shard: &mut TestShard) {
     let keys = Vec::from_iter(shard.slot_rows().into_iter().map(|(key, _)| key));
+    for key in keys.iter().step_by(3) {
+        let outcome = shard.apply_phase(MigrationPhase::ClearRange { key: key.clone() });
+        let is_deleted = || shard.slot_rows().iter().all(|(other, _)| other != key);
+        assert!(outcome == PhaseOutcome::Ignored || is_deleted());
+    }
     for _ in 0..2 {
         let outcome = shard.apply_phase(MigrationPhase::Clear { keys: keys.clone() });
         assert_eq!(outcome, PhaseOutcome::Done);

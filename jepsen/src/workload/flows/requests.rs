@@ -17,6 +17,7 @@ use tokio_util::sync::CancellationToken;
 use super::messages;
 use crate::history::flows::{State, WorkflowCall, WorkflowCallResult};
 use crate::history::{Call, CallResult, Completion, EventType, Recorder, Token};
+use crate::workload::requester::already_cancelled;
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -235,7 +236,7 @@ impl<D: Transport> Caller<D> {
                 // The checker distinguishes only whether the request ended a task, and if so
                 // whether an attempt had started.
                 match transport.send(request).await {
-                    Ok(cancelled) if cancelled.duplicate => WorkflowCallResult::NotFound,
+                    Ok(cancelled) if cancelled.duplicate => return Err(already_cancelled()),
                     Ok(cancelled) if cancelled.in_flight => WorkflowCallResult::TooLate,
                     Ok(_) => WorkflowCallResult::Done,
                     Err(error) if error.status() == Some(Status::TooLate) => {
