@@ -8,6 +8,7 @@ use serde_json::json;
 use super::args::cluster::{ClusterCommand, MoveArgs, SkipEntryArgs};
 use super::display::{due_text, optional, printable, row};
 use super::output::{merged, note};
+use super::watch::{should_retry, with_retries};
 use super::{Context, ToolError, interrupted};
 use boomerang_cli::Progress;
 use boomerang_client::{Client, ClientError};
@@ -260,11 +261,12 @@ fn compared_rows(verdict: &ReplicaComparison) -> u64 {
     verdict.replicas.first().map_or(0, |replica| replica.rows)
 }
 
-/// Compares each group's ranges until one is not equal, and returns its last result.
+/// Compares each group's ranges until one is not equal, and reports its last result.
 async fn verify_groups(
     client: &Client,
     groups: &[RaftGroup],
-) -> Result<Vec<ReplicaComparison>, ClientError> {
+    mut report: impl FnMut(&ReplicaComparison) -> Result<(), ToolError>,
+) -> Result<(), ToolError> {
     let progress = Progress::new("verifying");
     // Start every group, because its first range tells how much follows.
     let mut verdicts = Vec::new();
@@ -277,31 +279,35 @@ async fn verify_groups(
         unfinished.map(|verdict| verdict.size_left).sum()
     };
     let total = size_left(&verdicts);
-    while let Some(verdict) = verdicts.iter_mut().find(|verdict| !verdict.next.is_empty()) {
-        *verdict = verify_next_range(client, verdict).await?;
-        let rows = HumanCount(verdicts.iter().map(compared_rows).sum());
-        let done = total.saturating_sub(size_left(&verdicts));
-        progress.update(done, Some(total), format_args!("{rows} rows"));
+    for index in 0..verdicts.len() {
+        while !verdicts[index].next.is_empty() {
+            verdicts[index] = verify_next_range(client, &verdicts[index]).await?;
+            let rows = HumanCount(verdicts.iter().map(compared_rows).sum());
+            let done = total.saturating_sub(size_left(&verdicts));
+            progress.update(done, Some(total), format_args!("{rows} rows"));
+        }
+        progress.suspend(|| report(&verdicts[index]))?;
     }
-    Ok(verdicts)
+    Ok(())
 }
 
 async fn verify(client: &Client, context: &Context) -> Result<(), ToolError> {
     let groups = client.cluster_groups().await?.groups;
     let mut different_shards = 0;
     let mut uncompared_shards = 0;
-    for verdict in verify_groups(client, &groups).await? {
-        let result = verdict_text(&verdict);
+    let report = |verdict: &ReplicaComparison| {
+        let result = verdict_text(verdict);
         different_shards += u32::from(result == DIFFERENT);
         uncompared_shards += u32::from(result != EQUAL && result != DIFFERENT);
         let shard = shard_name(verdict.group);
         let replicas = pluralize(verdict.replicas.len() as u64, "replica");
-        let rows = pluralize(compared_rows(&verdict), "row");
+        let rows = pluralize(compared_rows(verdict), "row");
         context.output.line(
             || format!("shard {shard}  {replicas}  {rows}  {result}"),
             || model::ReplicaComparison::from(verdict.clone()),
-        )?;
-    }
+        )
+    };
+    verify_groups(client, &groups, report).await?;
     match (different_shards, uncompared_shards) {
         (0, 0) => Ok(()),
         (0, _) => Err(ToolError::Failed(format!(
@@ -369,13 +375,15 @@ async fn upgrade(
 async fn repair_clock(client: &Client, dry_run: bool, context: &Context) -> Result<(), ToolError> {
     let groups = client.cluster_groups().await?.groups;
     let total = groups.len() as u64;
-    let progress = boomerang_cli::Progress::new("repairing");
+    let progress = Progress::new("repairing");
     for (done, group) in (0..).zip(groups) {
         let shard = shard_name(group.group);
         let mut report = ClockRepair::default();
         for batch in 1_u64.. {
             progress.update(done, Some(total), format_args!("shard {shard}, batch {batch}"));
-            report = client.repair_clock(group.group, dry_run, &report.next).await?;
+            let repair = || client.repair_clock(group.group, dry_run, &report.next);
+            // A failover must not waste the earlier batches.
+            report = if batch == 1 { repair().await? } else { with_retries(repair).await? };
             if report.next.is_empty() {
                 break;
             }
@@ -575,7 +583,7 @@ async fn rebalance(
         poll_until_done(action, async || Ok(remaining_slots(&client.rebalance_status().await?)))
             .await?;
     }
-    let status = super::watch::with_retries(|| client.rebalance_status()).await?;
+    let status = with_retries(|| client.rebalance_status()).await?;
     let result = match status.state() {
         RebalanceState::Balanced => "slots are spread evenly",
         RebalanceState::Moving => "slots are moving",
@@ -642,7 +650,7 @@ async fn poll_until_done(
                     progress.update(total - work.unwrap_or(total), work.map(|_| total), detail);
                 }
                 // The connected node may be restarting.
-                Err(error) if super::watch::should_retry(&error) => {}
+                Err(error) if should_retry(&error) => {}
                 Err(error) => return Err(ToolError::from(error)),
             }
             tokio::time::sleep(POLL_INTERVAL).await;

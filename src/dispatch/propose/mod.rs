@@ -312,9 +312,13 @@ impl Proposal {
                 | Request::RaiseFence(_)
                 | Request::PauseDelivery
                 | Request::ResumeDelivery(_) => is_full,
-                // A low disk admits only a suspension, which stops the tenant that fills it.
+                // A low disk admits only what stops a tenant or a migration from filling it.
                 Request::Administer(change) => {
-                    is_full || !matches!(change.action, AdminAction::Suspend(..))
+                    is_full
+                        || !matches!(
+                            change.action,
+                            AdminAction::Suspend(..) | AdminAction::CancelRebalance
+                        )
                 }
                 // A low disk lets no copy begin or scan. The slots may have no owner until the
                 // later phases are done.

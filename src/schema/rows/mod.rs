@@ -985,7 +985,7 @@ pub struct SlotsRow {
     /// The migration in progress, if any.
     pub migration: Option<MigrationRow>,
     /// During a rebalance, the number of slots that had to move when it began. `None` once it has
-    /// ended or was cancelled. No migration begins then.
+    /// ended or was cancelled.
     pub rebalance_slots: Option<u16>,
 }
 

@@ -87,6 +87,8 @@ pub(crate) async fn repair(
     };
     let needs_rewind = cursor.term_and_migration.is_some();
     let position = cursor.position.take().map(Key::from_stored);
+    // Rows that migrate to a shard that is already repaired would be missed.
+    term_and_migration(node, group)?;
     let position = match cursor.step {
         Step::Mark(number) => mark(node, group, number, position, &mut cursor).await?,
         Step::RewindJobs => rewind_jobs(node, group, position, needs_rewind).await?,

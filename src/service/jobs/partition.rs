@@ -282,8 +282,9 @@ async fn purge(
     let mut states = if everything { JobState::ALL.to_vec() } else { vec![JobState::Waiting] };
     // A finished job is skipped while its notification is pending, for example if it was just
     // cancelled. Further passes retry such jobs with the time that the first pass has left.
-    let mut is_first_pass = true;
+    let mut purged_by_first_pass = None;
     loop {
+        let is_first_pass = purged_by_first_pass.is_none();
         let mut skipped_states = Vec::new();
         for state in states {
             let mut range = table::JobByState::range(group).partition(partition).state(state);
@@ -295,7 +296,7 @@ async fn purge(
                 // Purge at least one job before giving up, so that retries always make progress.
                 let may_stop = purged > 0 || !is_first_pass;
                 if rows > 0 && may_stop && started.elapsed() > PURGE_TIME_LIMIT {
-                    return Ok((purged, is_first_pass));
+                    return Ok((purged, purged_by_first_pass != Some(purged)));
                 }
                 let mut count = 0;
                 if !ids.is_empty() {
@@ -319,7 +320,7 @@ async fn purge(
         }
         tokio::time::sleep(PURGE_TIME_LIMIT / 50).await;
         states = skipped_states;
-        is_first_pass = false;
+        purged_by_first_pass.get_or_insert(purged);
     }
 }
 

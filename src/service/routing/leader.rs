@@ -202,7 +202,15 @@ pub(crate) fn route_to_leader<'a, R: Forwardable>(
                 return finish(Err(node.router.not_leader(group)), unknown_outcome);
             }
             // The leader of the old shard rejects the request once its slot has migrated.
-            group = request.shard(node, session).unwrap_or(group);
+            let current_group = request.shard(node, session).unwrap_or(group);
+            // The new shard has no record of the request, so it would execute it a second time.
+            if current_group != group
+                && unknown_outcome.is_some()
+                && !request.effect().is_idempotent()
+            {
+                return finish(Err(node.router.not_leader(group)), unknown_outcome);
+            }
+            group = current_group;
         }
     })
 }

@@ -564,7 +564,7 @@ impl Shard<'_, '_> {
         Ok(Reply::Done)
     }
 
-    /// Lets no further migration begin. The coordinator ends the one in progress.
+    /// Tells the coordinator to end the migration in progress, and to begin no other.
     pub(crate) fn cancel_rebalance(&mut self) -> Result<Reply, StoreError> {
         let stored = self.rows.get(&Key::slots())?;
         let Some(row) = stored.filter(|row| row.rebalance_slots.is_some()) else {
