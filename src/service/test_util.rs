@@ -821,19 +821,24 @@ impl TestNode {
         };
         let phase =
             boomerang_shard::MigrationPhase::Acquire { slots: SlotSet::default(), watermarks };
-        let request = boomerang_shard::Request::Migration(Box::new(boomerang_shard::Migration {
-            number: 1,
-            initial_shards: 2,
-            phase,
-        }));
-        self.node
-            .proposer
-            .submit_and_wait(GroupId::of_shard(LOCAL_SHARD), Proposal::Plain(request))
-            .await
-            .unwrap();
+        self.apply_migration_phase(GroupId::of_shard(LOCAL_SHARD), 1, phase).await;
     }
 
-    /// The source of the dispatch metrics.
+    /// `number` is the migration's number.
+    pub async fn apply_migration_phase(
+        &self,
+        group: GroupId,
+        number: u64,
+        phase: boomerang_shard::MigrationPhase,
+    ) -> boomerang_shard::PhaseOutcome {
+        let migration = boomerang_shard::Migration { number, initial_shards: SHARDS, phase };
+        let request = boomerang_shard::Request::Migration(Box::new(migration));
+        match self.node.proposer.submit_and_wait(group, Proposal::Plain(request)).await {
+            Ok(boomerang_shard::Reply::Migration(outcome)) => *outcome,
+            other => panic!("{other:?}"),
+        }
+    }
+
     pub fn leader_state(&self) -> Arc<boomerang_dispatch::LeaderState> {
         self.components.lock().leader_state.clone()
     }

@@ -8,7 +8,7 @@ use serde_json::json;
 use super::args::cluster::{ClusterCommand, MoveArgs, SkipEntryArgs};
 use super::display::{due_text, optional, printable, row};
 use super::output::{merged, note};
-use super::watch::{should_retry, with_retries};
+use super::watch::{is_transient, with_retries};
 use super::{Context, ToolError, interrupted};
 use boomerang_cli::Progress;
 use boomerang_client::{Client, ClientError};
@@ -641,16 +641,20 @@ async fn poll_until_done(
 ) -> Result<(), ToolError> {
     let progress = Progress::new(action);
     let mut total = 0;
+    let mut done = 0;
     let polling = async {
         loop {
             match poll().await {
                 Ok(None) => return Ok(()),
                 Ok(Some(Remaining { work, detail })) => {
                     total = total.max(work.unwrap_or(0));
-                    progress.update(total - work.unwrap_or(total), work.map(|_| total), detail);
+                    done = total - work.unwrap_or(total);
+                    progress.update(done, work.map(|_| total), detail);
                 }
-                // The connected node may be restarting.
-                Err(error) if should_retry(&error) => {}
+                // A node may be restarting, or the system shard may be changing its leader.
+                Err(error) if is_transient(&error) => {
+                    progress.update(done, None, "waiting for the cluster to respond");
+                }
                 Err(error) => return Err(ToolError::from(error)),
             }
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -671,6 +675,7 @@ mod tests {
     use super::super::tests::boomtool;
     use super::*;
     use boomerang_client::fake::FakeNode;
+    use boomerang_wire::problems::Code;
     use boomerang_wire::proto::cluster_request::Action;
     use boomerang_wire::proto::cluster_response::Body;
     use boomerang_wire::proto::{
@@ -723,6 +728,32 @@ mod tests {
             error_message: text.into(),
             ..Default::default()
         })
+    }
+
+    #[tokio::test]
+    async fn waiting_command_survives_a_lost_status_response() {
+        let fake = FakeNode::start().await;
+        let address = fake.address();
+        let polls = AtomicU32::new(0);
+        fake.serve(move |request| {
+            let Payload::ClusterRequest(request) = request else { panic!("{request:?}") };
+            if !matches!(request.action, Some(Action::RebalanceStatus(_))) {
+                return response(None);
+            }
+            if polls.fetch_add(1, Ordering::Relaxed) > 0 {
+                let status = RebalanceStatus { shards: 3, ..Default::default() };
+                return response(Some(Body::RebalanceStatus(status)));
+            }
+            Payload::ClusterResponse(proto::ClusterResponse {
+                status: Code::MaybeDone.status().into(),
+                detail: Some(proto::Detail { maybe_done: true, ..Default::default() }),
+                ..Default::default()
+            })
+        });
+        let command = format!("cluster rebalance --shards 3 --addr {address}");
+        let (printed, result) = boomtool(&command).await;
+        result.unwrap();
+        assert_eq!(printed, "3 shards  slots are spread evenly\n");
     }
 
     #[test]

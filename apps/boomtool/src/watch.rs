@@ -83,18 +83,15 @@ impl<'a> LiveView<'a> {
     }
 }
 
-/// Returns whether the error is transient, and if so prints a retry message.
-pub fn should_retry(error: &ClientError) -> bool {
-    let is_transient = matches!(
-        error,
-        ClientError::Timeout { .. }
-            | ClientError::ConnectionLost { .. }
-            | ClientError::Connect { .. }
-    );
-    if is_transient {
-        note(&format!("{error}; retrying"));
-    }
-    is_transient
+/// Whether a read that failed with this error may succeed later, as after an election or a restart.
+pub fn is_transient(error: &ClientError) -> bool {
+    error.code().is_some_and(Code::is_transient)
+        || matches!(
+            error,
+            ClientError::Timeout { .. }
+                | ClientError::ConnectionLost { .. }
+                | ClientError::Connect { .. }
+        )
 }
 
 /// Retries on transient errors indefinitely, so that waiting for a result survives node restarts
@@ -104,10 +101,7 @@ pub async fn with_retries<T>(
 ) -> Result<T, ClientError> {
     loop {
         match Box::pin(call()).await {
-            Err(error) if error.code().is_some_and(Code::is_transient) => {
-                note(&format!("{error}; retrying"));
-            }
-            Err(error) if should_retry(&error) => {}
+            Err(error) if is_transient(&error) => note(&format!("{error}; retrying")),
             response => return response,
         }
         tokio::time::sleep(RETRY_DELAY).await;

@@ -63,11 +63,19 @@ struct Source {
     groups: Vec<GroupId>,
 }
 
+impl Source {
+    fn request(&self, step: Step) -> BackupStepRequest {
+        BackupStepRequest { snapshot_id: self.snapshot_id, step: Some(step), ..Default::default() }
+    }
+}
+
 /// The snapshots that make up a backup. They are renewed until this value is dropped, and then
 /// released.
 pub(super) struct ClusterSnapshot {
     participant: Arc<Participant>,
     sources: Vec<Source>,
+    /// The group that has released slots which no other group has acquired.
+    counts_released_slots: Option<u32>,
     _release_on_drop: DropGuard,
 }
 
@@ -81,7 +89,7 @@ impl ClusterSnapshot {
             let problem = match probe_leaders(participant).await {
                 Err(problem) => problem,
                 Ok(sources) => {
-                    let snapshot = Self::new(participant.clone(), sources);
+                    let mut snapshot = Self::new(participant.clone(), sources);
                     let pinned = snapshot.pin(barrier_timeout).await;
                     barrier_timeout = DRAIN_TIMEOUT_MAX.min(2 * barrier_timeout);
                     match pinned {
@@ -104,10 +112,15 @@ impl ClusterSnapshot {
     fn new(participant: Arc<Participant>, sources: Vec<Source>) -> Self {
         let dropped = CancellationToken::new();
         tokio::spawn(renew_then_release(participant.clone(), sources.clone(), dropped.clone()));
-        Self { participant, sources, _release_on_drop: dropped.drop_guard() }
+        Self {
+            participant,
+            sources,
+            counts_released_slots: None,
+            _release_on_drop: dropped.drop_guard(),
+        }
     }
 
-    async fn pin(&self, barrier_timeout: Duration) -> Result<BackupSnapshot, Problem> {
+    async fn pin(&mut self, barrier_timeout: Duration) -> Result<BackupSnapshot, Problem> {
         let participant = &*self.participant;
         let node = &*self.participant.node;
         // A single node needs no barrier. One RocksDB holds all of its groups, and nothing can
@@ -134,6 +147,7 @@ impl ClusterSnapshot {
         if is_single_node && !node.router.is_single_node() {
             return Err(Problem::new(Code::Conflict, "a node has joined the cluster"));
         }
+        self.counts_released_slots = count_migrating_slots_once(&mut responses);
         describe(node, taken_ms, responses)
     }
 
@@ -142,7 +156,10 @@ impl ClusterSnapshot {
             |source: &&Source| source.groups.iter().any(|group| u32::from(group.0) == read.group);
         let source =
             self.sources.iter().find(has_group).ok_or_else(|| unknown_group(read.group))?;
-        let response = send(&self.participant, source, READ_TIMEOUT, Step::Read(read)).await?;
+        let counts_released_slots = self.counts_released_slots == Some(read.group);
+        let request =
+            BackupStepRequest { counts_released_slots, ..source.request(Step::Read(read)) };
+        let response = send(&self.participant, source, READ_TIMEOUT, request).await?;
         // An empty page would end the shard early.
         response.page.ok_or_else(|| Problem::new(Code::Failed, "a node responded without a page"))
     }
@@ -183,6 +200,24 @@ fn drain_request(source: &Source, time_limit: Duration, barrier: bool) -> DrainG
         timeout_ms: u64::try_from(time_limit.as_millis()).unwrap_or(u64::MAX),
         barrier,
     }
+}
+
+/// A migration's source counts the released slots until after the target has acquired them. If it
+/// has, this subtracts them from the source. Otherwise it returns the source's group.
+fn count_migrating_slots_once(responses: &mut [BackupStepResponse]) -> Option<u32> {
+    let released = responses.iter().find_map(|response| response.released)?;
+    let group = released.shard?.group;
+    let mut acquired = responses.iter().filter_map(|response| response.acquired);
+    let Some(acquired) = acquired.find(|side| side.migration == released.migration) else {
+        return Some(group);
+    };
+    let moved = acquired.shard?;
+    let mut shards = responses.iter_mut().flat_map(|response| &mut response.shards);
+    let source = shards.find(|shard| shard.group == group)?;
+    source.tasks = source.tasks.saturating_sub(moved.tasks);
+    source.dead_letters = source.dead_letters.saturating_sub(moved.dead_letters);
+    source.runs = source.runs.saturating_sub(moved.runs);
+    None
 }
 
 /// Merges the responses to `confirm`. Fails if the slot map in the snapshot has other shards than
@@ -240,20 +275,22 @@ fn send_all<'a>(
     time_limit: Duration,
     step: impl Fn(&Source) -> Step,
 ) -> Vec<PendingStep<'a>> {
-    sources.iter().map(|source| send(participant, source, time_limit, step(source))).collect()
+    sources
+        .iter()
+        .map(|source| send(participant, source, time_limit, source.request(step(source))))
+        .collect()
 }
 
-/// Executes `step` on the source's node, which may be this one. An error names that node.
+/// Executes a step on the source's node, which may be this one. An error names that node.
 fn send<'a>(
     participant: &'a Participant,
     source: &'a Source,
     time_limit: Duration,
-    step: Step,
+    request: BackupStepRequest,
 ) -> PendingStep<'a> {
     Box::pin(async move {
         let node = &*participant.node;
         let node_id = source.node_id;
-        let request = BackupStepRequest { snapshot_id: source.snapshot_id, step: Some(step) };
         let response: PendingStep<'_> = if node_id == node.cluster.node_id() {
             participant.serve(request)
         } else {

@@ -10,12 +10,14 @@ use boomerang_dispatch::propose::barrier::WriteBarrier;
 use boomerang_faults::Fault;
 use boomerang_raft::Group;
 use boomerang_schema::keys::Key;
+use boomerang_schema::rows::OwnedRow;
 use boomerang_schema::rows::jobs::PartitionRow;
+use boomerang_schema::rows::migration::ImportTotals;
 use boomerang_schema::table::StateKey;
 use boomerang_schema::{StoreError, codec};
 use boomerang_store::snapshot::Snapshot;
 use boomerang_wire::peer::backup_step_request::Step;
-use boomerang_wire::peer::{BackupStepRequest, BackupStepResponse, DrainGroups};
+use boomerang_wire::peer::{BackupStepRequest, BackupStepResponse, DrainGroups, MigratedCounts};
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::{BackupPage, BackupShard, ReadBackup};
 use futures::future::{BoxFuture, try_join_all};
@@ -82,7 +84,9 @@ impl Participant {
                 Step::Pin(drain) => self.pin(id, drain).await?,
                 Step::Confirm(_) => return self.confirm(id).await,
                 Step::Renew(_) => drop(self.renew(id)?),
-                Step::Read(read) => return self.read(id, read).await,
+                Step::Read(read) => {
+                    return self.read(id, read, request.counts_released_slots).await;
+                }
                 Step::Release(_) => self.snapshots.remove(id),
             }
             Ok(BackupStepResponse::default())
@@ -134,7 +138,12 @@ impl Participant {
         Ok(describe(&self.node, &pinned)?)
     }
 
-    async fn read(&self, id: u64, read: ReadBackup) -> Result<BackupStepResponse, Problem> {
+    async fn read(
+        &self,
+        id: u64,
+        read: ReadBackup,
+        counts_released_slots: bool,
+    ) -> Result<BackupStepResponse, Problem> {
         let pinned = self.renew(id)?;
         let group = parse_group(read.group)?;
         if !pinned.positions.iter().any(|position| position.group == group) {
@@ -152,7 +161,7 @@ impl Participant {
         let read = move || {
             // Held here, because a running read continues even if its caller has gone.
             let _permit = permit;
-            read_page(&pinned.snapshot, group, &from).map_err(|error| {
+            read_page(&pinned.snapshot, group, &from, counts_released_slots).map_err(|error| {
                 tracing::error!(shard = %group, %error, "cannot read backup page");
                 Problem::new(Code::Failed, format!("cannot read shard {group}: {error}"))
             })
@@ -164,12 +173,22 @@ impl Participant {
 }
 
 /// Also counts the page's jobs and schedules, for which a shard has no counter.
-fn read_page(snapshot: &Snapshot, group: GroupId, from: &Key) -> Result<BackupPage, StoreError> {
+fn read_page(
+    snapshot: &Snapshot,
+    group: GroupId,
+    from: &Key,
+    counts_released_slots: bool,
+) -> Result<BackupPage, StoreError> {
     let (_, until) = Key::group_range(group);
     let rows = snapshot.page(from, &until, PAGE_BYTES)?;
     let mut page = BackupPage::default();
     // During a migration, two shards have the same rows.
-    let owned = Key::owned(group).read(snapshot)?;
+    let mut owned = Key::owned(group).read(snapshot)?;
+    if counts_released_slots
+        && let Some(OwnedRow { slots, outgoing: Some(outgoing), .. }) = &mut owned
+    {
+        slots.add(&outgoing.slots);
+    }
     let is_owned = |slot| owned.as_ref().is_none_or(|owned| owned.slots.contains(slot));
     for (key, value) in rows.decode() {
         match StateKey::parse(key) {
@@ -279,6 +298,7 @@ fn describe(node: &Node, pinned: &PinnedGroups) -> Result<BackupStepResponse, St
             runs: meta.active_runs,
             size: rows.approximate_size(&first, &end),
         });
+        describe_migration(rows, group, &mut response)?;
         if group == GroupId::SYSTEM {
             let slots = Key::slots().read(rows)?;
             response.shard_count = u32::from(slots.map_or(initial_shards, |slots| slots.shards));
@@ -288,4 +308,26 @@ fn describe(node: &Node, pinned: &PinnedGroups) -> Result<BackupStepResponse, St
         }
     }
     Ok(response)
+}
+
+/// Tells the coordinator enough to count the rows of migrating slots once.
+fn describe_migration(
+    rows: &Snapshot,
+    group: GroupId,
+    response: &mut BackupStepResponse,
+) -> Result<(), StoreError> {
+    let Some(owned) = Key::owned(group).read(rows)? else { return Ok(()) };
+    let migration = owned.last_migration;
+    let shard = BackupShard { group: group.0.into(), ..Default::default() };
+    if owned.outgoing.is_some_and(|outgoing| outgoing.number == migration) {
+        response.released = Some(MigratedCounts { migration, shard: Some(shard) });
+    } else if owned.last_import == migration
+        && response.acquired.as_ref().is_none_or(|other| other.migration < migration)
+        && let Some(import) = Key::import(group).read(rows)?
+    {
+        let ImportTotals { pending: tasks, dead_letters, active_runs: runs, .. } = import.totals;
+        let shard = Some(BackupShard { tasks, dead_letters, runs, ..shard });
+        response.acquired = Some(MigratedCounts { migration, shard });
+    }
+    Ok(())
 }

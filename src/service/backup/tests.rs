@@ -7,7 +7,14 @@ use boomerang_core::timetable::Timetable;
 use boomerang_dispatch::propose::Proposal;
 use boomerang_faults::Fault;
 use boomerang_raft::identity::ClusterId;
-use boomerang_shard::{AdminAction, Administer, Request};
+use boomerang_schema::codec;
+use boomerang_schema::keys::Key;
+use boomerang_schema::rows::PolicyRow;
+use boomerang_schema::rows::migration::CopyPosition;
+use boomerang_schema::table::StateKey;
+use boomerang_shard::{
+    AdminAction, Administer, CopySource, Import, MigrationPhase, PhaseOutcome, Request,
+};
 use boomerang_wire::convert::timetable_to;
 use boomerang_wire::peer::backup_step_request::Step as PeerStep;
 use boomerang_wire::peer::{BackupStepRequest, DrainGroups};
@@ -91,7 +98,7 @@ async fn task_numbers(node: &TestNode, snapshot: &BackupSnapshot) -> Vec<u8> {
 
 /// Sends a step to the node as if it came from another coordinator.
 async fn peer_step(node: &TestNode, snapshot_id: u64, step: PeerStep) -> Result<(), Problem> {
-    let request = BackupStepRequest { snapshot_id, step: Some(step) };
+    let request = BackupStepRequest { snapshot_id, step: Some(step), ..Default::default() };
     node.service.backup.participant.serve(request).await.map(drop)
 }
 
@@ -154,21 +161,70 @@ async fn backup_holds_exactly_the_writes_before_begin() {
     assert_problem("unknown group", &problem, Code::InvalidRequest, "group: 3");
 }
 
+/// The numbers of tasks, jobs and schedules in a new backup.
+async fn backup_counts(node: &TestNode) -> [u64; 3] {
+    let snapshot = begin(node).await.unwrap();
+    let mut counts = [0; 3];
+    for shard in &snapshot.shards {
+        let page = read(node, snapshot.handle, shard.group, Bytes::new()).await.unwrap();
+        counts = [counts[0] + shard.tasks, counts[1] + page.jobs, counts[2] + page.schedules];
+    }
+    end(node, snapshot.handle, "").await;
+    counts
+}
+
+/// An import of all rows of `group` that belong to a slot.
+fn import_of(node: &TestNode, group: GroupId, from: CopyPosition) -> Import {
+    let (first, end) = Key::group_range(group);
+    let page = node.node.store.snapshot().page(&first, &end, PAGE_BYTES).unwrap();
+    let mut import = Import { from, ..Import::default() };
+    for (key, value) in page.decode() {
+        match StateKey::parse(key).unwrap().1 {
+            StateKey::Policy(_) => {
+                import.policies.push(codec::decode::<PolicyRow>(value).unwrap().policy);
+            }
+            parsed if parsed.slot().is_some() => {
+                let key = Bytes::copy_from_slice(&key[size_of::<GroupId>()..]);
+                import.rows.push((key, Some(Bytes::copy_from_slice(value))));
+            }
+            _ => {}
+        }
+    }
+    import
+}
+
 #[tokio::test(start_paused = true)]
-async fn pages_count_unfinished_jobs_and_schedules() {
+async fn counts_are_exact_in_every_phase_of_a_migration() {
     let node = single_node().await;
-    let jobs = CreateJobsRequest { queue: "q".into(), jobs: vec![Default::default(); 3] };
+    let jobs = CreateJobsRequest { queue: node.local_queue(), jobs: vec![Default::default(); 3] };
     node.call(&node.admin(), jobs).await.unwrap();
     let timetable = Some(timetable_to(&Timetable::cron("0 * * * *")).into());
     let schedule = Task { name: "hourly".into(), schedule: true, timetable, ..Task::default() };
     node.call(&node.client(), schedule).await.unwrap();
-    let snapshot = begin(&node).await.unwrap();
-    let mut counts = (0, 0);
-    for shard in &snapshot.shards {
-        let page = read(&node, snapshot.handle, shard.group, Bytes::new()).await.unwrap();
-        counts = (counts.0 + page.jobs, counts.1 + page.schedules);
-    }
-    assert_eq!(counts, (3, 1));
+    create(&node, 0, 0).await;
+    let expected = [2, 3, 1];
+    assert_eq!(backup_counts(&node).await, expected);
+
+    let apply = async |group, phase: MigrationPhase| {
+        let name = phase.name();
+        let outcome = node.apply_migration_phase(group, 1, phase).await;
+        assert_ne!(outcome, PhaseOutcome::Ignored, "{name}");
+        assert_eq!(backup_counts(&node).await, expected, "after {name}");
+        outcome
+    };
+    let source = GroupId(1);
+    let target = GroupId(2);
+    let slots = node.proposer().slots().owned(source).unwrap().as_ref().clone();
+    apply(source, MigrationPhase::Track { slots: slots.clone() }).await;
+    let copy = CopySource::default();
+    apply(target, MigrationPhase::Prepare { slots: slots.clone(), source: copy }).await;
+    let import = import_of(&node, source, CopyPosition::start(copy.copy_id));
+    apply(target, MigrationPhase::Import(import)).await;
+    let copy_id = Some(copy.copy_id);
+    apply(source, MigrationPhase::Release { slots: slots.clone(), term: 1, copy_id }).await;
+    let acquire = MigrationPhase::Acquire { slots, watermarks: Default::default() };
+    let PhaseOutcome::Acquired(totals) = apply(target, acquire).await else { panic!() };
+    apply(source, MigrationPhase::Deduct(totals)).await;
 }
 
 #[tokio::test(start_paused = true)]

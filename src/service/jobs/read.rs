@@ -22,7 +22,7 @@ use crate::Service;
 use crate::auth::sessions::Session;
 use crate::node::Node;
 use crate::problem::Problem;
-use crate::routing::calls::read_from_leader;
+use crate::routing::calls::wait_on_leader;
 use crate::routing::pages::page_bytes;
 
 pub(crate) fn job_id(text: &str) -> Result<ItemId, Problem> {
@@ -160,11 +160,11 @@ pub(crate) async fn get(
     let slot = job_id(&request.job_id)?.slot();
     let deadline = Instant::now() + wait_duration(request.wait_ms)?;
     loop {
-        let group = node.slots().group_of(slot);
         let response =
-            read_from_leader(node, session, group, request.clone(), request.wait_ms).await?;
-        let job = response.job.unwrap_or_default();
+            wait_on_leader(node, session, slot, request.clone(), request.wait_ms).await?;
         request.wait_ms = millis(deadline.saturating_duration_since(Instant::now()));
+        let Some(response) = response else { continue };
+        let job = response.job.unwrap_or_default();
         if job.ended_ms > 0 || request.wait_ms == 0 {
             return Ok(job);
         }

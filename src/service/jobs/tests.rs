@@ -17,6 +17,7 @@ use boomerang_core::{GroupId, NamespaceId, Role};
 use boomerang_dispatch::propose::limiter::WorkKind;
 use boomerang_schema::keys::Key;
 use boomerang_schema::table::StateKey;
+use boomerang_shard::MigrationPhase;
 use boomerang_testkit::seed::rounds;
 use boomerang_wire::peer::partition_request;
 use boomerang_wire::problems::Code;
@@ -443,6 +444,28 @@ async fn idempotency_key_is_scoped_by_the_placement_key() {
         let listed = fixture.test_node.call(&fixture.test_node.client(), list).await.unwrap();
         assert_eq!(listed.jobs.len(), 10, "each scope should have its own job");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn wait_for_a_job_outlasts_the_switch_of_its_slot() {
+    let node = Box::pin(TestNode::start()).await;
+    let admin = node.admin();
+    let jobs = CreateJobsRequest { queue: node.local_queue(), jobs: vec![named("a")] };
+    let job_id = node.call(&admin, jobs).await.unwrap().jobs.remove(0).job_id;
+    let group = GroupId(1);
+    let slots = node.proposer().slots().owned(group).unwrap().as_ref().clone();
+    let release_and_acquire = Box::pin(async {
+        sleep(SECOND).await;
+        let release = MigrationPhase::Release { slots: slots.clone(), term: 1, copy_id: None };
+        node.apply_migration_phase(group, 1, release).await;
+        sleep(2 * super::WAIT_SLICE).await;
+        let acquire = MigrationPhase::Acquire { slots, watermarks: Default::default() };
+        node.apply_migration_phase(group, 2, acquire).await;
+    });
+    let wait_ms = super::millis(4 * super::WAIT_SLICE);
+    let wait = node.call(&admin, GetJobRequest { job_id, wait_ms, ..Default::default() });
+    let (response, ()) = tokio::join!(Box::pin(wait), release_and_acquire);
+    assert_eq!(response.unwrap().job.unwrap().name, "a");
 }
 
 #[tokio::test(start_paused = true)]

@@ -51,7 +51,7 @@ use crate::problem::Problem;
 use crate::response::{Pending, response_channel};
 
 /// Retry delay suggested while a slot is migrating between shards.
-const SLOT_MIGRATING_RETRY: Duration = Duration::from_millis(50);
+pub(crate) const SLOT_MIGRATING_RETRY: Duration = Duration::from_millis(50);
 
 /// Limits and defaults for requests.
 pub struct Config {

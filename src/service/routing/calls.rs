@@ -3,9 +3,10 @@
 use std::sync::Arc;
 
 use boomerang_base::budget::{Budget, Budgets};
-use boomerang_core::GroupId;
+use boomerang_core::{GroupId, Slot};
 use boomerang_dispatch::propose::ProposeError;
 use boomerang_wire::operations::Request;
+use boomerang_wire::problems::Code;
 use boomerang_wire::routing::Access;
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -14,7 +15,7 @@ use super::erased::{Forwardable, erase, typed};
 use super::forward::CALL_WAIT_MAX;
 use super::leader::{CALL_BYTES, route_to_leader};
 use crate::auth::sessions::Session;
-use crate::node::Node;
+use crate::node::{Node, SLOT_MIGRATING_RETRY};
 use crate::problem::Problem;
 
 /// Maximum number of calls that wait on other nodes. Together with the calls that the
@@ -101,4 +102,27 @@ pub(crate) async fn read_from_leader<O: Request>(
 ) -> Result<O::Response, Problem> {
     let kind = if wait_ms > 0 { CallKind::Wait } else { CallKind::Immediate };
     typed::<O>(call_leader_with(node, session, group, erase(request), kind).await)
+}
+
+/// Like [`read_from_leader`]. If a read that waits is rejected for a moment, as it is when its slot
+/// changes shards, this pauses and returns `None`: the caller repeats it with the time that is left.
+pub(crate) async fn wait_on_leader<O: Request>(
+    node: &Arc<Node>,
+    session: &Arc<Session>,
+    slot: Slot,
+    request: O,
+    wait_ms: u64,
+) -> Result<Option<O::Response>, Problem> {
+    let group = node.slots().group_of(slot);
+    let problem = match read_from_leader(node, session, group, request, wait_ms).await {
+        Ok(response) => return Ok(Some(response)),
+        Err(problem) => problem,
+    };
+    let retry_after = problem.detail.as_ref().map_or(0, |detail| detail.retry_after_ms);
+    let is_brief = (1..=SLOT_MIGRATING_RETRY.as_millis()).contains(&retry_after.into());
+    if wait_ms == 0 || problem.code != Code::Overloaded || !is_brief {
+        return Err(problem);
+    }
+    tokio::time::sleep(SLOT_MIGRATING_RETRY).await;
+    Ok(None)
 }

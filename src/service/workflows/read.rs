@@ -29,7 +29,7 @@ use crate::auth::sessions::Session;
 use crate::jobs::{WAIT_SLICE, millis, wait_duration};
 use crate::node::Node;
 use crate::problem::Problem;
-use crate::routing::calls::read_from_leader;
+use crate::routing::calls::wait_on_leader;
 use crate::routing::pages::page_budget;
 use crate::scan::invalid_page_token;
 
@@ -209,11 +209,10 @@ pub(crate) async fn get(
     let slot = request.run_id.parse::<RunRef>()?.slot(session.caller.owner.namespace);
     let deadline = Instant::now() + wait_duration(request.wait_ms)?;
     loop {
-        let group = service.node.slots().group_of(slot);
         let response =
-            read_from_leader(&service.node, session, group, request.clone(), request.wait_ms)
-                .await?;
+            wait_on_leader(&service.node, session, slot, request.clone(), request.wait_ms).await?;
         request.wait_ms = millis(deadline.saturating_duration_since(Instant::now()));
+        let Some(response) = response else { continue };
         if response.run.as_ref().is_some_and(|run| run.ended_ms > 0) || request.wait_ms == 0 {
             return Ok(response);
         }

@@ -1707,6 +1707,10 @@ pub struct BackupStepRequest {
     /// Identifies the receiver's snapshot. The coordinator chooses it at random.
     #[prost(uint64, tag = "2")]
     pub snapshot_id: u64,
+    /// For `read`: the page's counts include the slots that the shard has released, because no other
+    /// shard in the backup has acquired them.
+    #[prost(bool, tag = "9")]
+    pub counts_released_slots: bool,
     #[prost(oneof = "backup_step_request::Step", tags = "3, 4, 5, 6, 7, 8")]
     pub step: ::core::option::Option<backup_step_request::Step>,
 }
@@ -1770,6 +1774,23 @@ pub struct BackupStepResponse {
     /// After `read`.
     #[prost(message, optional, tag = "6")]
     pub page: ::core::option::Option<super::BackupPage>,
+    /// After `confirm`: the migration whose slots a group has released, but still counts.
+    #[prost(message, optional, tag = "7")]
+    pub released: ::core::option::Option<MigratedCounts>,
+    /// After `confirm`: the latest migration whose slots a group has acquired.
+    #[prost(message, optional, tag = "8")]
+    pub acquired: ::core::option::Option<MigratedCounts>,
+}
+/// One side of a slot migration in a backup's snapshot.
+#[allow(clippy::all)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MigratedCounts {
+    /// The migration's number.
+    #[prost(uint64, tag = "1")]
+    pub migration: u64,
+    /// The group. For the target, also what the slots have added to its counts.
+    #[prost(message, optional, tag = "2")]
+    pub shard: ::core::option::Option<super::BackupShard>,
 }
 /// Requests a share of the limits of named destinations. The request goes to the system shard's
 /// leader. The node gives up its permits for all destinations that it does not list.
