@@ -36,6 +36,8 @@ ci    | faketime       | has faketime          | faketime
 ci    | javac          | has javac             | default-jdk-headless
 ci    | mvn            | has mvn               | maven
 ci    | jq             | has jq                | jq
+ci    | age            | has age               | age
+ci    | lz4            | has lz4               | lz4
 ci    | etcdctl        | has etcdctl           | etcd-client
 ci    | systemd        | has systemd-analyze   | systemd
 ci    | openssl        | has openssl           | openssl

@@ -4,6 +4,7 @@ import base64
 import json
 import re
 import time
+import subprocess
 import tomllib
 import unittest
 
@@ -311,14 +312,17 @@ class HelmTest(unittest.TestCase):
         self.assertEqual(fourth.stop(), 0)
 
         # Restore into a second release, for which the first one's etcd is external.
-        boomtool(first, "backup create --to /backups")
+        private_key = subprocess.check_output(["age-keygen"], text=True, stderr=subprocess.DEVNULL)
+        public_key = private_key.split("public key: ")[1].split()[0]
+        self.create("Secret", "backup-key", stringData={"private-key": private_key})
+        boomtool(first, f"backup create --to /backups --encrypt-to {public_key}")
         key = self.secrets()["boomerang-credentials"]["secrets-key"]
         self.create("Secret", "own", data={"secrets-key": key}, stringData={"admin-password": "a"})
         endpoints = tomllib.loads((first.volumes["config"] / "node.toml").read_text())["etcd"]
         tls = {"caSecret": "boomerang-etcd-tls", "clientSecret": "boomerang-etcd-tls"}
         values |= {
             "replicas": 1,
-            "backup": {"restoreFrom": "/backups"},
+            "backup": {"restoreFrom": "/backups", "privateKeySecret": "backup-key"},
             "credentials": {"existingSecret": "own"},
             "externalEtcd": {"endpoints": endpoints.split(","), **tls},
         }

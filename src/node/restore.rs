@@ -52,6 +52,9 @@ pub struct RestoreOptions {
     #[arg(long, value_name = "PASSWORD", env = "BOOMERANG_NEW_ADMIN_PASSWORD")]
     #[arg(hide_env_values = true)]
     new_admin_password: Option<String>,
+    /// File with the age private key of an encrypted backup
+    #[arg(long, value_name = "FILE", env = "BOOMERANG_PRIVATE_KEY_FILE")]
+    private_key_file: Option<PathBuf>,
 }
 
 /// Restores the backup and prints the next steps. After an error, the data directory is empty or
@@ -66,7 +69,8 @@ pub(crate) fn run(options: &RestoreOptions) -> Result<(), CommandError> {
     let repository =
         Repository::open(&options.from).map_err(|error| invalid_flag("--from", error))?;
     let runtime = start_runtime(&mut Builder::new_multi_thread())?;
-    let backup = runtime.block_on(repository.find_unambiguous())?;
+    let mut backup = runtime.block_on(repository.find_unambiguous())?;
+    backup.unlock(options.private_key_file.as_deref())?;
     if let Some(warning) = runtime.block_on(repository.future_backups_warning()) {
         tracing::warn!(warning, "the repository has backups from the future");
     }
@@ -258,6 +262,7 @@ mod tests {
         let manifest = serde_json::json!({
             "taken_ms": taken_ms, "cluster": "prod", "origin": "", "release": "9.0.0",
             "format": format, "initial_shards": 1, "secrets_key": "", "shards": [],
+            "encrypted_to": [],
         });
         serde_json::from_value(manifest).unwrap()
     }

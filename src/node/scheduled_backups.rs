@@ -15,7 +15,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use boomerang_backup::{
-    BackupError, Entry, Kind, Progress, Repository, Source, SourceError, State, is_future_dated,
+    BackupError, Entry, Kind, Progress, PublicKeys, Repository, Source, SourceError, State,
+    is_future_dated,
 };
 use boomerang_base::flags::{InvalidFlag, invalid_flag, millis, non_empty, range};
 use boomerang_base::metrics::to_gauge;
@@ -51,6 +52,10 @@ pub struct BackupFlags {
     #[arg(long, value_name = "N", env = "BOOMERANG_BACKUP_KEEP")]
     #[arg(default_value_t = 28, value_parser = range::<usize>(1, 10_000))]
     pub backup_keep: usize,
+    /// Encrypt scheduled backups to these age public keys, separated by commas. Any one of the
+    /// private keys restores them
+    #[arg(long, value_name = "KEYS", env = "BOOMERANG_BACKUP_ENCRYPT_TO")]
+    pub backup_encrypt_to: Option<String>,
 }
 
 #[derive(Debug, Clone)]
@@ -58,12 +63,17 @@ pub struct BackupSettings {
     pub(crate) repository: Repository,
     interval_ms: u64,
     keep: usize,
+    encrypt_to: PublicKeys,
 }
 
 impl BackupFlags {
     /// Returns `None` if scheduled backups are off. Does not access the repository, because a node
     /// must be able to start while it is unavailable.
     pub fn check(self) -> Result<Option<BackupSettings>, InvalidFlag> {
+        let keys = non_empty(self.backup_encrypt_to);
+        let keys = Vec::from_iter(keys.iter().flat_map(|keys| keys.split(',')));
+        let encrypt_to =
+            PublicKeys::parse(&keys).map_err(|error| invalid_flag("--backup-encrypt-to", error))?;
         let Some(url) = non_empty(self.backup_to) else { return Ok(None) };
         let repository =
             Repository::open(&url).map_err(|error| invalid_flag("--backup-to", error))?;
@@ -71,6 +81,7 @@ impl BackupFlags {
             repository,
             interval_ms: self.backup_interval,
             keep: self.backup_keep,
+            encrypt_to,
         }))
     }
 }
@@ -130,7 +141,7 @@ impl BackupScheduler {
         up_since_ms: InstantMs,
         started_ms: &mut InstantMs,
     ) -> Result<Option<Duration>, BackupError> {
-        let BackupSettings { repository, interval_ms, keep } = &self.settings;
+        let BackupSettings { repository, interval_ms, keep, encrypt_to } = &self.settings;
         let origin = self.service.backup_origin();
         let metrics = self.service.metrics();
         let record_success = |taken_ms: InstantMs| {
@@ -155,11 +166,22 @@ impl BackupScheduler {
             return Ok(None);
         }
         let report = |progress: Progress| tracing::debug!(?progress, "backup in progress");
-        let backup =
-            repository.create(self, Kind::Scheduled, &report, std::future::pending().boxed());
+        let backup = repository.create(
+            self,
+            Kind::Scheduled,
+            encrypt_to,
+            &report,
+            std::future::pending().boxed(),
+        );
         let backup = Box::pin(backup).await?;
         let summary = backup.manifest.summary();
         tracing::info!(url = backup.url(), bytes = summary.bytes, "backup stored");
+        let is_encrypted = |entry: &Entry| matches!(&entry.state, State::Complete(other) if other.origin == origin && !other.encrypted_to.is_empty());
+        if !backup.manifest.is_encrypted() && entries.iter().any(is_encrypted) {
+            tracing::warn!(
+                "this node lacks --backup-encrypt-to, but earlier backups are encrypted"
+            );
+        }
         *started_ms = now_ms;
         record_success(summary.taken_ms);
         match repository.prune(&backup, *keep).await {
@@ -226,6 +248,7 @@ mod tests {
             cluster: cluster.into(),
             origin: origin.into(),
             secrets_key: String::new(),
+            encrypted_to: Vec::new(),
             contents: Default::default(),
             rows: 0,
             bytes: 0,

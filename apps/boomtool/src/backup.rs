@@ -1,9 +1,11 @@
 //! `boomtool backup`: creates, lists and verifies backups.
 
+use std::path::Path;
 use std::time::Duration;
 
 use boomerang_backup::{
-    Backup, BackupError, Entry, Kind, Repository, Source, SourceError, State, Summary, format_size,
+    Backup, BackupError, Entry, Kind, PublicKeys, Repository, Source, SourceError, State, Summary,
+    format_size,
 };
 use boomerang_cli::Progress;
 use boomerang_client::{Client, ClientError, Options};
@@ -25,9 +27,15 @@ const REQUEST_TIMEOUT_MIN: Duration = Duration::from_secs(60);
 pub(super) async fn run(command: BackupCommand, context: &Context) -> Result<(), ToolError> {
     let open_url = |args: BackupUrl| open("URL", &args.url.or(args.from).unwrap_or_default());
     match command {
-        BackupCommand::Create { to, keep } => create(&open("--to", &to)?, keep, context).await,
+        BackupCommand::Create { to, keep, encrypt_to } => {
+            let keys = PublicKeys::parse(&encrypt_to)
+                .map_err(|error| Invalid::new("--encrypt-to", error))?;
+            create(&open("--to", &to)?, keep, &keys, context).await
+        }
         BackupCommand::List(args) => list(&open_url(args)?, context).await,
-        BackupCommand::Verify(args) => verify(&open_url(args)?, context).await,
+        BackupCommand::Verify { url, private_key_file } => {
+            verify(&open_url(url)?, private_key_file.as_deref(), context).await
+        }
     }
 }
 
@@ -99,11 +107,13 @@ fn reporter(action: &str) -> impl Fn(boomerang_backup::Progress) + Sync + use<> 
 async fn create(
     repository: &Repository,
     keep: Option<u16>,
+    encrypt_to: &PublicKeys,
     context: &Context,
 ) -> Result<(), ToolError> {
     let node = SnapshotNode::connect(context).await?;
     let report = reporter("backing up");
-    let creating = repository.create(&node, Kind::Manual, &report, Box::pin(interrupted()));
+    let creating =
+        repository.create(&node, Kind::Manual, encrypt_to, &report, Box::pin(interrupted()));
     let created = Box::pin(creating).await;
     drop(report);
     node.0.disconnect();
@@ -125,14 +135,31 @@ async fn create(
     Ok(())
 }
 
-async fn verify(repository: &Repository, context: &Context) -> Result<(), ToolError> {
-    let backup = repository.find().await?;
+async fn verify(
+    repository: &Repository,
+    key_file: Option<&Path>,
+    context: &Context,
+) -> Result<(), ToolError> {
+    let mut backup = repository.find().await?;
+    if key_file.is_some() {
+        if !backup.manifest.is_encrypted() {
+            return Err(ToolError::Failed(format!("backup {} is not encrypted", backup.url())));
+        }
+        backup.unlock(key_file)?;
+    }
     warn_of_future_backups(repository).await;
     let report = reporter("verifying");
     let verified = backup.verify(&report).await;
     drop(report);
     verified?;
-    print_backup(&backup, "verified", context)
+    if backup.is_locked() {
+        note("the backup is encrypted; to check its rows as well, pass --private-key-file");
+    }
+    print_backup(
+        &backup,
+        if backup.is_locked() { "checksums verified" } else { "verified" },
+        context,
+    )
 }
 
 fn print_backup(backup: &Backup, result: &str, context: &Context) -> Result<(), ToolError> {
@@ -144,8 +171,15 @@ fn print_backup(backup: &Backup, result: &str, context: &Context) -> Result<(), 
              the backup"
         ));
     }
+    let encrypted = if backup.manifest.is_encrypted() { "  encrypted" } else { "" };
     context.output.line(
-        || format!("{url}  {result}  {}  {}", summary.contents, format_size(summary.bytes)),
+        || {
+            format!(
+                "{url}  {result}  {}  {}{encrypted}",
+                summary.contents,
+                format_size(summary.bytes)
+            )
+        },
         || merged(summary_object(&summary), json!({ "url": url, "result": result })),
     )
 }
@@ -156,6 +190,7 @@ fn summary_object(summary: &Summary) -> Value {
         "cluster": summary.cluster,
         "origin": summary.origin,
         "secrets_key": non_empty(&summary.secrets_key),
+        "encrypted_to": summary.encrypted_to,
         "rows": summary.rows,
         "bytes": summary.bytes,
     });
@@ -164,8 +199,18 @@ fn summary_object(summary: &Summary) -> Value {
 
 async fn list(repository: &Repository, context: &Context) -> Result<(), ToolError> {
     let entries = repository.list().await?;
-    let header =
-        ["STATE", "CLUSTER", "ORIGIN", "TASKS", "JOBS", "SCHEDULES", "RUNS", "SIZE", "URL"];
+    let header = [
+        "STATE",
+        "CLUSTER",
+        "ORIGIN",
+        "TASKS",
+        "JOBS",
+        "SCHEDULES",
+        "RUNS",
+        "SIZE",
+        "ENCRYPTED",
+        "URL",
+    ];
     context.output.page(
         &header,
         true,
@@ -197,7 +242,7 @@ fn state_name(state: &State) -> &'static str {
 
 fn entry_row(entry: &Entry) -> Vec<String> {
     let details = match &entry.state {
-        State::Complete(Summary { cluster, origin, contents, bytes, .. }) => row![
+        State::Complete(Summary { cluster, origin, contents, bytes, encrypted_to, .. }) => row![
             cluster,
             origin,
             contents.tasks,
@@ -205,8 +250,9 @@ fn entry_row(entry: &Entry) -> Vec<String> {
             contents.schedules,
             contents.runs,
             format_size(*bytes),
+            if encrypted_to.is_empty() { "no" } else { "yes" },
         ],
-        State::Incomplete | State::Unreadable(_) => vec!["-".to_owned(); 7],
+        State::Incomplete | State::Unreadable(_) => vec!["-".to_owned(); 8],
     };
     [row![state_name(&entry.state)], details, row![entry.url]].concat()
 }

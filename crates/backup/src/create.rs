@@ -3,6 +3,7 @@
 
 use std::collections::VecDeque;
 use std::error::Error;
+use std::io::Write;
 use std::time::Duration;
 
 use boomerang_core::{GroupId, JitteredBackoff};
@@ -16,12 +17,11 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::location::Location;
 use crate::manifest::{
-    CHUNK_BYTES_MAX, Chunk, MANIFEST_BYTES_MAX, MANUAL_PREFIX, Manifest, Shard, backup_id,
-    chunk_name, sha256,
+    CHUNK_BYTES_MAX, Chunk, MANIFEST_BYTES_MAX, MANUAL_PREFIX, Manifest, Shard, backup_id, sha256,
 };
 use crate::read::Backup;
 use crate::rows::RowChecker;
-use crate::{BackupError, CHUNKS_IN_FLIGHT, Contents, Progress, Repository};
+use crate::{BackupError, CHUNKS_IN_FLIGHT, Contents, Progress, PublicKeys, Repository};
 
 /// Pages are joined into chunks of up to this decompressed size.
 pub(crate) const CHUNK_BYTES: usize = if cfg!(test) { 4 << 10 } else { 4 << 20 };
@@ -65,6 +65,7 @@ impl Repository {
         &self,
         source: &dyn Source,
         kind: Kind,
+        encrypt_to: &PublicKeys,
         report: &(dyn Fn(Progress) + Sync),
         mut cancel: BoxFuture<'static, ()>,
     ) -> Result<Backup, BackupError> {
@@ -78,7 +79,7 @@ impl Repository {
         let snapshot = response.snapshot.ok_or_else(|| invalid_response("it has no snapshot"))?;
         let handle = snapshot.handle;
         let sizes: Vec<u64> = snapshot.shards.iter().map(|shard| shard.size).collect();
-        let result = match empty_manifest(snapshot, kind) {
+        let result = match empty_manifest(snapshot, kind, encrypt_to) {
             Ok(manifest) => {
                 let location = self.location.child(&backup_id(manifest.taken_ms, rand::random()));
                 let total = sizes.iter().copied().fold(0, u64::saturating_add);
@@ -87,6 +88,7 @@ impl Repository {
                 let writer = BackupWriter {
                     source,
                     handle,
+                    encrypt_to,
                     location,
                     manifest,
                     sizes,
@@ -106,7 +108,11 @@ impl Repository {
 }
 
 /// The snapshot's manifest, without chunks.
-fn empty_manifest(snapshot: BackupSnapshot, kind: Kind) -> Result<Manifest, BackupError> {
+fn empty_manifest(
+    snapshot: BackupSnapshot,
+    kind: Kind,
+    encrypt_to: &PublicKeys,
+) -> Result<Manifest, BackupError> {
     // Validation rejects the fallback value.
     let narrow = |number: u32| u16::try_from(number).unwrap_or(u16::MAX);
     let shards = snapshot.shards.iter().map(|shard| Shard {
@@ -132,6 +138,7 @@ fn empty_manifest(snapshot: BackupSnapshot, kind: Kind) -> Result<Manifest, Back
         format: snapshot.format,
         initial_shards: narrow(snapshot.initial_shards),
         secrets_key: snapshot.secrets_key,
+        encrypted_to: encrypt_to.to_strings(),
         shards,
     };
     manifest.validate().map_err(invalid_response)?;
@@ -143,6 +150,7 @@ type Upload = JoinHandle<Result<Chunk, BackupError>>;
 struct BackupWriter<'a> {
     source: &'a dyn Source,
     handle: u64,
+    encrypt_to: &'a PublicKeys,
     location: Location,
     manifest: Manifest,
     /// For each shard in the manifest, the part of [`Progress::total`] that is not read yet.
@@ -169,7 +177,7 @@ impl BackupWriter<'_> {
                 return Err(error);
             }
         }
-        Ok(Backup { manifest: self.manifest, location: self.location })
+        Ok(Backup { manifest: self.manifest, location: self.location, key: None })
     }
 
     async fn discard(&mut self) -> Result<(), BackupError> {
@@ -212,7 +220,7 @@ impl BackupWriter<'_> {
             if !raw.is_empty() && raw.len() + page.rows.len() > CHUNK_BYTES {
                 let raw = std::mem::take(&mut raw);
                 let rows = std::mem::take(&mut rows);
-                self.start_upload(position, chunk_name(group, chunk_index), raw, rows).await?;
+                self.start_upload(position, chunk_index, raw, rows).await?;
                 chunk_index += 1;
             }
             rows += checker.check(&page.rows).map_err(invalid_response)?;
@@ -226,7 +234,7 @@ impl BackupWriter<'_> {
         if raw.is_empty() {
             return Ok(());
         }
-        self.start_upload(position, chunk_name(group, chunk_index), raw, rows).await
+        self.start_upload(position, chunk_index, raw, rows).await
     }
 
     fn count_page(&mut self, position: usize, page: &BackupPage) {
@@ -242,12 +250,14 @@ impl BackupWriter<'_> {
     async fn start_upload(
         &mut self,
         position: usize,
-        name: String,
+        index: usize,
         raw: Vec<u8>,
         rows: u64,
     ) -> Result<(), BackupError> {
         self.wait_for_uploads(CHUNKS_IN_FLIGHT - 1).await?;
-        let upload = tokio::spawn(upload(self.location.clone(), name, raw, rows));
+        let name = self.manifest.chunk_name(self.manifest.shards[position].group, index);
+        let location = self.location.clone();
+        let upload = tokio::spawn(upload(location, name, raw, rows, self.encrypt_to.clone()));
         self.in_flight.push_back((position, upload));
         Ok(())
     }
@@ -286,14 +296,18 @@ async fn upload(
     name: String,
     raw: Vec<u8>,
     rows: u64,
+    encrypt_to: PublicKeys,
 ) -> Result<Chunk, BackupError> {
-    let (chunk, stored) = tokio::task::spawn_blocking(move || encode_chunk(&raw, rows)).await?;
+    let (chunk, stored) =
+        tokio::task::spawn_blocking(move || encode_chunk(&raw, rows, &encrypt_to)).await?;
     location.write_chunk(&name, stored).await?;
     Ok(chunk)
 }
 
-pub(crate) fn encode_chunk(raw: &[u8], rows: u64) -> (Chunk, Vec<u8>) {
-    let stored = lz4_flex::block::compress(raw);
+pub(crate) fn encode_chunk(raw: &[u8], rows: u64, encrypt_to: &PublicKeys) -> (Chunk, Vec<u8>) {
+    let mut frame = lz4_flex::frame::FrameEncoder::new(Vec::new());
+    frame.write_all(raw).expect("writing to a Vec cannot fail");
+    let stored = encrypt_to.encrypt(frame.finish().expect("writing to a Vec cannot fail"));
     let raw_bytes = raw.len();
     let stored_bytes = stored.len();
     (Chunk { rows, raw_bytes, stored_bytes, sha256: sha256(&stored) }, stored)

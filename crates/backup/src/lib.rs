@@ -14,9 +14,10 @@
 //!       manifest.json
 //! ```
 //!
-//! A *chunk* is one LZ4 block that decompresses to a few MiB of one shard's rows. A row is the
+//! A *chunk* is one LZ4 frame that decompresses to a few MiB of one shard's rows. A row is the
 //! key's length, the key, the value's length and the value; lengths are 32-bit big-endian. Keys
-//! ascend across all chunks of a shard.
+//! ascend across all chunks of a shard. In an encrypted backup, each chunk is an age file that
+//! holds the frame, and its name ends in `.lz4.age`. The manifest is never encrypted.
 //!
 //! The *manifest* is `{"version": 1, "sha256": "...", "manifest": {...}}`. The checksum covers the
 //! exact bytes of the inner object, a [`Manifest`], which lists each chunk's sizes, row count and
@@ -32,6 +33,7 @@
 //! - Only files and directories with the names above are ever deleted.
 
 mod create;
+mod encryption;
 mod local;
 mod location;
 mod manifest;
@@ -43,6 +45,7 @@ mod s3;
 mod tests;
 
 pub use create::{Kind, Source, SourceError};
+pub use encryption::PublicKeys;
 pub use manifest::{Contents, Manifest, Summary};
 pub use read::{Backup, ChunkReader};
 pub use repository::{Entry, Repository, State, is_future_dated};
@@ -55,7 +58,7 @@ const CHUNKS_IN_FLIGHT: usize = 3;
 /// Messages include their causes, and never include credentials.
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
-    /// The URL or an `AWS_*` variable is invalid.
+    /// The URL, a key or an `AWS_*` variable is invalid.
     #[error("{0}")]
     Config(String),
     #[error("cannot {verb} {url}: {reason}")]
@@ -77,6 +80,8 @@ pub enum BackupError {
     Corrupt { url: String, reason: String },
     #[error("backup {url} has manifest version {version}; use the newer release that wrote it")]
     Newer { url: String, version: u64 },
+    #[error("backup {url} is encrypted; --private-key-file must have the private key of {keys}")]
+    Encrypted { url: String, keys: String },
     /// The node failed or rejected a request.
     #[error("cannot read the snapshot: {0}")]
     Source(Box<dyn std::error::Error + Send + Sync>),

@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use sha2::{Digest, Sha256};
 
+use crate::encryption::PUBLIC_KEYS_MAX;
 use crate::{BackupError, printable};
 
 pub(crate) const MANIFEST_FILE: &str = "manifest.json";
@@ -22,6 +23,9 @@ pub(crate) const MANIFEST_BYTES_MAX: usize = 64 << 20;
 /// Limit on a chunk's decompressed size. A page is never split, so this is the size of the largest
 /// response that a client accepts.
 pub(crate) const CHUNK_BYTES_MAX: usize = 72 << 20;
+/// More than the headers of LZ4 and age in one chunk.
+const HEADER_BYTES_MAX: usize = 8 << 10;
+const ENCRYPTED_SUFFIX: &str = ".age";
 
 /// Describes a complete backup.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -39,6 +43,8 @@ pub struct Manifest {
     pub initial_shards: u16,
     /// Fingerprint of the `--secrets-key-file` key that a restored cluster needs, or empty.
     pub secrets_key: String,
+    /// The public keys that the chunks are encrypted to. Empty if they are not encrypted.
+    pub encrypted_to: Vec<String>,
     /// In ascending order, starting with the system shard.
     pub(crate) shards: Vec<Shard>,
 }
@@ -96,6 +102,8 @@ pub struct Summary {
     pub origin: String,
     /// See [`Manifest::secrets_key`].
     pub secrets_key: String,
+    /// See [`Manifest::encrypted_to`].
+    pub encrypted_to: Vec<String>,
     pub contents: Contents,
     pub rows: u64,
     /// Compressed size.
@@ -121,6 +129,7 @@ impl Manifest {
             cluster: self.cluster.clone(),
             origin: self.origin.clone(),
             secrets_key: self.secrets_key.clone(),
+            encrypted_to: self.encrypted_to.clone(),
             contents: Contents::default(),
             rows: 0,
             bytes: 0,
@@ -133,6 +142,14 @@ impl Manifest {
             }
         }
         summary
+    }
+
+    pub fn is_encrypted(&self) -> bool {
+        !self.encrypted_to.is_empty()
+    }
+
+    pub(crate) fn chunk_name(&self, group: GroupId, index: usize) -> String {
+        chunk_name(group, index) + if self.is_encrypted() { ENCRYPTED_SUFFIX } else { "" }
     }
 
     pub(crate) fn encode(&self) -> Vec<u8> {
@@ -169,7 +186,9 @@ impl Manifest {
                 && text.chars().all(|c| c.is_ascii_alphanumeric() || "-_.+".contains(c))
         };
         let words = [&self.cluster, &self.origin, &self.release, &self.secrets_key];
-        if !words.into_iter().all(|word| is_word(word)) {
+        if !words.into_iter().chain(&self.encrypted_to).all(|word| is_word(word))
+            || self.encrypted_to.len() > PUBLIC_KEYS_MAX
+        {
             return Err("a name is invalid");
         }
         if parse_instant(&format_instant(self.taken_ms)).is_err() {
@@ -188,7 +207,7 @@ impl Manifest {
         }
         let is_too_large = |chunk: &Chunk| {
             chunk.raw_bytes > CHUNK_BYTES_MAX
-                || chunk.stored_bytes > lz4_flex::block::get_maximum_output_size(chunk.raw_bytes)
+                || chunk.stored_bytes > chunk.raw_bytes + chunk.raw_bytes / 256 + HEADER_BYTES_MAX
         };
         if self.shards.iter().flat_map(|shard| &shard.chunks).any(is_too_large) {
             return Err("a chunk is too large");
@@ -225,6 +244,7 @@ pub(crate) fn chunk_name(group: GroupId, index: usize) -> String {
 }
 
 pub(crate) fn is_chunk_name(name: &str) -> bool {
+    let name = name.strip_suffix(ENCRYPTED_SUFFIX).unwrap_or(name);
     let Some((group, index)) = name.trim_end_matches(".lz4").split_once('-') else { return false };
     match (group.parse(), index.parse()) {
         (Ok(group), Ok(index)) => chunk_name(GroupId(group), index) == name,

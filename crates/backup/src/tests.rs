@@ -4,6 +4,8 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
+use age::secrecy::ExposeSecret;
+use age::x25519::Identity;
 use boomerang_core::GroupId;
 use boomerang_core::locks::Mutex;
 use boomerang_wire::proto::backup_request::Step;
@@ -16,7 +18,9 @@ use tempfile::TempDir;
 
 use crate::create::{CHUNK_BYTES, encode_chunk};
 use crate::manifest::{MANIFEST_FILE, backup_id, chunk_name, parse_backup_id};
-use crate::{Backup, BackupError, Kind, Manifest, Repository, Rows, Source, SourceError, State};
+use crate::{
+    Backup, BackupError, Kind, Manifest, PublicKeys, Repository, Rows, Source, SourceError, State,
+};
 
 const NOW_MS: u64 = 1_896_076_800_000;
 const HOUR_MS: u64 = 3_600_000;
@@ -111,6 +115,7 @@ impl Source for FakeNode {
 
 struct Fixture {
     repository: Repository,
+    encrypt_to: PublicKeys,
     dir: PathBuf,
     _temp: TempDir,
 }
@@ -119,11 +124,16 @@ impl Fixture {
     fn new() -> Self {
         let temp = tempfile::tempdir().unwrap();
         let dir = temp.path().join("my backups").join("prod");
-        Self { repository: Repository::open(dir.to_str().unwrap()).unwrap(), dir, _temp: temp }
+        Self {
+            repository: Repository::open(dir.to_str().unwrap()).unwrap(),
+            encrypt_to: PublicKeys::default(),
+            dir,
+            _temp: temp,
+        }
     }
 
     async fn create(&self, node: &FakeNode, kind: Kind) -> Result<Backup, BackupError> {
-        self.repository.create(node, kind, &|_| {}, pending().boxed()).await
+        self.repository.create(node, kind, &self.encrypt_to, &|_| {}, pending().boxed()).await
     }
 
     async fn backup(&self, taken_ms: u64) -> Backup {
@@ -174,6 +184,36 @@ async fn backup_round_trips_despite_transient_failure() {
 }
 
 #[tokio::test]
+#[expect(deprecated, reason = "see `encryption`")]
+async fn encrypted_backup_is_read_with_any_of_its_keys_and_no_other() {
+    let mut fixture = Fixture::new();
+    let keys = [(); 3].map(|()| Identity::generate());
+    let public_keys = keys.each_ref().map(|key| key.to_public().to_string());
+    fixture.encrypt_to = PublicKeys::parse(&public_keys[..2]).unwrap();
+    let mut backup = fixture.backup(NOW_MS).await;
+    let key_file = fixture.dir.join("key");
+    for (key, fits) in keys.iter().zip([true, true, false]) {
+        fs::write(&key_file, format!("# comment\n{}\n", key.to_string().expose_secret())).unwrap();
+        assert_eq!(backup.unlock(Some(&key_file)).is_ok(), fits);
+        backup.verify(&|_| {}).await.unwrap();
+        match backup.chunks().next_chunk().await {
+            Ok(chunk) => assert!(fits && chunk.unwrap().1 == frame(0..ROWS[0])),
+            Err(error) => assert!(!fits && error.to_string().contains(&public_keys[1]), "{error}"),
+        }
+    }
+    edit(&fixture.path(&backup).join(format!("{CHUNK}.age")), |bytes| bytes[300] ^= 1);
+    let error = fixture.verify().await.unwrap_err().to_string();
+    assert!(error.contains("checksum does not match"), "damage shows without a key: {error}");
+
+    let newer = fixture.backup(NOW_MS + 1).await;
+    fixture.repository.prune(&newer, 1).await.unwrap();
+    assert!(!fixture.path(&backup).exists(), "retention should delete encrypted chunks");
+    let private_key = keys[0].to_string();
+    let error = PublicKeys::parse(&[private_key.expose_secret()]).unwrap_err().to_string();
+    assert!(!error.contains("AGE-SECRET"), "{error}");
+}
+
+#[tokio::test]
 async fn only_the_owner_can_read_a_backup() {
     let fixture = Fixture::new();
     let dir = fixture.path(&fixture.backup(NOW_MS).await);
@@ -192,7 +232,10 @@ async fn failed_or_cancelled_backup_is_deleted_and_releases_the_snapshot() {
     ] {
         let node = FakeNode::new("prod", NOW_MS, trouble);
         let cancel = tokio::time::sleep(std::time::Duration::from_secs(cancel_after_s)).boxed();
-        let result = fixture.repository.create(&node, Kind::Manual, &|_| {}, cancel).await;
+        let result = fixture
+            .repository
+            .create(&node, Kind::Manual, &fixture.encrypt_to, &|_| {}, cancel)
+            .await;
         assert_eq!(result.err().expect(expected).to_string(), expected);
         assert_eq!((*node.reads.lock(), fs::read_dir(&fixture.dir).unwrap().count()), (20, 0));
         assert_eq!(node.ended.lock().as_deref(), Some(""), "{expected}");
@@ -311,7 +354,7 @@ async fn malformed_rows_with_valid_checksum_are_rejected() {
         (vec![0xff; 8], "truncated"),
     ] {
         let mut manifest = backup.manifest.clone();
-        let (chunk, stored) = encode_chunk(&raw, 2);
+        let (chunk, stored) = encode_chunk(&raw, 2, &fixture.encrypt_to);
         manifest.shards[1].chunks[1] = chunk;
         fs::write(fixture.path(&backup).join(chunk_name(GroupId(1), 1)), stored).unwrap();
         fs::write(fixture.path(&backup).join(MANIFEST_FILE), manifest.encode()).unwrap();

@@ -103,10 +103,13 @@ backup:
   to: "" # s3://BUCKET/PREFIX enables scheduled backups
   interval: 6h
   keep: 28
+  encryptTo: [] # age public keys
   # A Secret whose keys are AWS_* variables, such as AWS_ACCESS_KEY_ID and AWS_REGION.
   credentialsSecret: ""
   # A backup to restore if node 1 has no data yet. Requires `replicas: 1`.
   restoreFrom: ""
+  # To restore an encrypted backup: a Secret with the key private-key. No server mounts it.
+  privateKeySecret: ""
 
 worker:
   enabled: false

@@ -182,6 +182,64 @@ fn restore_can_replace_a_lost_admin_password() {
     assert_ne!(refused.code, Some(0), "the old password should be rejected: {refused:?}");
 }
 
+/// Runs a shell command in `dir`, and returns its output.
+fn shell(dir: &Path, line: &str) -> Vec<u8> {
+    let output = Command::new("sh").args(["-ec", line]).current_dir(dir).output().unwrap();
+    assert!(output.status.success(), "{line}: {}", String::from_utf8_lossy(&output.stderr));
+    output.stdout
+}
+
+#[test]
+#[ignore = "ci: needs age and lz4"]
+fn encrypted_backups_restore_and_open_with_age() {
+    // Compression leaves a text intact in which nothing repeats.
+    const MARKER: &str = "Zq8vXk3Jw7TyB1nR5mHd";
+    let has_marker =
+        |bytes: &[u8]| bytes.windows(MARKER.len()).any(|window| window == MARKER.as_bytes());
+    let temp = tempfile::tempdir().unwrap();
+    let dir = temp.path();
+    let [key, other_key, data_dir] = ["key", "other-key", "data"].map(|name| dir.join(name));
+    let generate = "age-keygen -o other-key; age-keygen -o key; age-keygen -y key";
+    let public_key = String::from_utf8(shell(dir, generate)).unwrap().trim().to_owned();
+
+    let mut old = single(NodeProcess::start(&["--shards", "1"]));
+    let create = format!("task create {MARKER} --delay 1h --callback {UNUSED_CALLBACK}");
+    let task = field(&old, &create, "id");
+    ok(&old, &format!("backup create --to {}/plain", dir.display()));
+    assert!(has_marker(&shell(dir, "cat plain/*/*")), "the search should be able to find it");
+    ok(&old, &format!("backup create --to {}/manual --encrypt-to {public_key}", dir.display()));
+    let scheduled = dir.join("scheduled");
+    let schedule = ["--backup-to", path_text(&scheduled), "--backup-encrypt-to", &public_key];
+    assert_eq!(old.nodes[0].terminate(), Some(0));
+    old.nodes[0].restart_with(&schedule);
+    eventually("a scheduled backup is complete", || {
+        scheduled.exists().then(|| complete_backups(path_text(&scheduled)).pop())?
+    });
+    drop(old);
+
+    for name in ["manual", "scheduled"] {
+        assert!(!has_marker(&shell(dir, &format!("cat {name}/*/*"))), "{name}");
+        let open = format!("age -d -i key {name}/*/0001-000000.lz4.age | lz4 -d");
+        assert!(has_marker(&shell(dir, &open)), "{name}");
+    }
+    let verify = format!("backup verify {}", scheduled.display());
+    assert_succeeds(&run_tool(&verify), "  checksums verified");
+    let verify_with =
+        |key: &Path| run_tool(&format!("{verify} --private-key-file {}", key.display()));
+    assert_succeeds(&verify_with(&key), "  verified");
+    assert_fails(&verify_with(&other_key), &public_key);
+    let verify_plain = format!("backup verify {0}/plain --private-key-file {0}/key", dir.display());
+    assert_fails(&run_tool(&verify_plain), "is not encrypted");
+    for flags in [&[][..], &["--private-key-file", path_text(&other_key)]] {
+        assert_fails(&restore(&scheduled, &data_dir, flags), &public_key);
+        assert!(!data_dir.exists(), "a wrong key should change nothing");
+    }
+    let key_flag = ["--private-key-file", path_text(&key)];
+    assert_succeeds(&restore(&scheduled, &data_dir, &key_flag), "Restored");
+    let new = single(NodeProcess::start_in(&data_dir, &[]));
+    assert_eq!(field(&new, &format!("task get {task}"), "id"), task);
+}
+
 /// The URLs of the complete backups, oldest first.
 fn complete_backups(repository: &str) -> Vec<String> {
     let listed = run_tool(&format!("backup list {repository} --json"));

@@ -1,5 +1,7 @@
 //! Arguments of `boomtool backup`.
 
+use std::path::PathBuf;
+
 use clap::{Args, Subcommand};
 
 #[derive(Debug, Subcommand)]
@@ -25,6 +27,10 @@ Examples:
         /// Those from before it was restored or recreated are kept
         #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
         keep: Option<u16>,
+        /// Encrypt the backup to these age public keys. Any one of the private keys restores it
+        #[arg(long, value_name = "KEYS", env = "BOOMERANG_BACKUP_ENCRYPT_TO")]
+        #[arg(value_delimiter = ',')]
+        encrypt_to: Vec<String>,
     },
     /// List the backups in a repository, oldest first
     #[command(
@@ -47,7 +53,14 @@ Examples:
   boomtool backup verify /var/backups/boomerang
   boomtool backup verify --from s3://backups/boomerang/20300131T080000.000Z-9f2c41d7"
     )]
-    Verify(BackupUrl),
+    Verify {
+        #[command(flatten)]
+        url: BackupUrl,
+        /// File with the age private key of an encrypted backup. Without it, only the checksums of
+        /// such a backup are checked
+        #[arg(long, value_name = "FILE", env = "BOOMERANG_PRIVATE_KEY_FILE")]
+        private_key_file: Option<PathBuf>,
+    },
 }
 
 #[derive(Debug, Args)]

@@ -16,6 +16,9 @@
   {{- range $key, $value := pick .Values.backup "to" "interval" "keep" }}
     {{- $_ := set $config (print "backup-" $key) $value }}
   {{- end }}
+  {{- with .Values.backup.encryptTo }}
+    {{- $_ := set $config "backup-encrypt-to" (join "," .) }}
+  {{- end }}
 {{- end }}
 
 {{- /* Volumes under /etc/boomerang: each has a Secret, and the keys to mount. */}}
@@ -180,6 +183,9 @@ spec:
               if [ -e "$data" ]; then echo "$data exists, skipping the restore"; exit; fi
               rm -rf "$data.restoring"
               export BOOMERANG_NEW_ADMIN_PASSWORD="$BOOMERANG_PASSWORD"
+              {{- if $.Values.backup.privateKeySecret }}
+              export BOOMERANG_PRIVATE_KEY_FILE=/etc/boomerang/backup-key/private-key
+              {{- end }}
               boomerang restore --from "$1" --data-dir "$data.restoring"
               mv "$data.restoring" "$data"
             - restore
@@ -187,6 +193,9 @@ spec:
           volumeMounts:
             - {name: data, mountPath: /var/lib/boomerang}
             - {name: config, mountPath: /etc/boomerang/config}
+            {{- if $.Values.backup.privateKeySecret }}
+            - {name: backup-key, mountPath: /etc/boomerang/backup-key}
+            {{- end }}
             {{- range $.Values.volumeMounts }}
             - {{ toJson . }}
             {{- end }}
@@ -255,6 +264,9 @@ spec:
           configMap: {name: {{ $name }}}
         {{- range $volume, $source := $secrets }}
         {{- include "boomerang.secretVolume" (prepend $source $volume) | nindent 8 }}
+        {{- end }}
+        {{- if and .Values.backup.restoreFrom .Values.backup.privateKeySecret }}
+        {{- include "boomerang.secretVolume" (list "backup-key" (quote .Values.backup.privateKeySecret) "private-key") | nindent 8 }}
         {{- end }}
         {{- range .Values.volumes }}
         - {{ toJson . }}
