@@ -111,6 +111,13 @@ groups:
         annotations:
           summary: The cluster needs {{ $value }} more nodes for its number of replicas.
           runbook_url: docs/operations/runbooks.md#lagging-or-missing-replicas
+      - alert: BoomerangQuorumInZone
+        expr: max by (job) (boomerang_zones_needed_for_quorum) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: Losing one zone would cost shards their quorum.
+          runbook_url: docs/operations/runbooks.md#lagging-or-missing-replicas
       - alert: BoomerangReplicasDiverged
         expr: max by (job) (boomerang_shards_diverged) > 0
         for: 1m

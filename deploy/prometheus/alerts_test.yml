@@ -292,6 +292,23 @@ tests:
               summary: The cluster needs 2 more nodes for its number of replicas.
               runbook_url: docs/operations/runbooks.md#lagging-or-missing-replicas
 
+  - name: BoomerangQuorumInZone
+    interval: 1m
+    input_series:
+      - series: boomerang_zones_needed_for_quorum{job="boomerang", instance="a"}
+        values: 1x70
+      - series: boomerang_zones_needed_for_quorum{job="boomerang-ok", instance="a"}
+        values: 0x70
+    alert_rule_test:
+      - {alertname: BoomerangQuorumInZone, eval_time: 14m, exp_alerts: []}
+      - alertname: BoomerangQuorumInZone
+        eval_time: 15m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: boomerang}
+            exp_annotations:
+              summary: Losing one zone would cost shards their quorum.
+              runbook_url: docs/operations/runbooks.md#lagging-or-missing-replicas
+
   - name: BoomerangReplicasDiverged
     interval: 1m
     input_series:

@@ -247,6 +247,9 @@ metrics! {
     pub shards_under_replicated: Gauge,
     /// Shards that lost the data of too many replicas to elect a leader. Use max() across nodes
     pub shards_quorum_lost: Gauge,
+    /// Zones without which a shard would have no quorum; 0 if there is only one. Use max() across
+    /// nodes
+    pub zones_needed_for_quorum: Gauge,
     /// Shards whose replicas were found to have different data. Use max() across nodes
     pub shards_diverged: Gauge,
     /// Replicas on this node that have stopped at a log entry that they cannot apply

@@ -7,7 +7,7 @@ use boomerang_core::GroupId;
 use boomerang_wire::peer::{GroupMember, GroupStatus, NodeStatus};
 
 use crate::status::{NodeProblem, VOTER_LAG_MAX, find_group, find_leader, hosts};
-use crate::{Cluster, PlacementTable};
+use crate::{Cluster, NodeInfo, PlacementTable};
 
 /// A shard that might have no quorum if a node stopped.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -16,14 +16,14 @@ pub struct StopBlocker {
     pub reason: String,
 }
 
-/// Returns the shards that have a voter on `node_id`, and would not keep a quorum of healthy,
-/// caught-up voters without it. The node is safe to stop if there are none.
+/// Returns the shards that have a voter on one of `node_ids`, and would not keep a quorum of healthy,
+/// caught-up voters without those nodes. They are safe to stop together if there are none.
 ///
 /// `statuses` must hold only current statuses, such as those from
 /// [`current_statuses`](crate::nodes::current_statuses). A node without one counts as unreachable.
 /// `table` reveals the shards of which no replica is reachable.
 pub fn stop_blockers(
-    node_id: u64,
+    node_ids: &[u64],
     table: &PlacementTable,
     statuses: &BTreeMap<u64, NodeStatus>,
 ) -> Vec<StopBlocker> {
@@ -31,29 +31,30 @@ pub fn stop_blockers(
     let reported = reported.filter_map(|replica| u16::try_from(replica.group).ok().map(GroupId));
     let groups: BTreeSet<GroupId> = reported.chain(table.keys().copied()).collect();
     let blocker = |group| {
-        let reason = reason_to_keep(node_id, group, table, statuses)?;
+        let reason = reason_to_keep(node_ids, group, table, statuses)?;
         Some(StopBlocker { group, reason })
     };
     groups.into_iter().filter_map(blocker).collect()
 }
 
-/// Why `group` needs the node, if it does.
+/// Why `group` needs the nodes, if it does.
 fn reason_to_keep(
-    node_id: u64,
+    node_ids: &[u64],
     group: GroupId,
     table: &PlacementTable,
     statuses: &BTreeMap<u64, NodeStatus>,
 ) -> Option<String> {
     let replicas = || statuses.values().filter_map(|status| find_group(status, group));
     let has_vote = |replica: &GroupStatus| {
-        replica.members.iter().any(|member| member.voter && member.node_id == node_id)
+        replica.members.iter().any(|member| member.voter && node_ids.contains(&member.node_id))
     };
     let Some((_, leader)) = find_leader(statuses.values(), group) else {
-        let assigned = table.get(&group).and_then(|row| row.replica_on(node_id));
-        let may_vote = assigned.is_some_and(|assigned| assigned.voter) || replicas().any(has_vote);
+        let mut assigned = table.get(&group).into_iter().flat_map(|row| &row.replicas);
+        let may_vote = assigned.any(|replica| replica.voter && node_ids.contains(&replica.node_id))
+            || replicas().any(has_vote);
         return may_vote.then(|| "the shard has no leader".to_owned());
     };
-    if leader.joint && leader.members.iter().any(|member| member.node_id == node_id) {
+    if leader.joint && leader.members.iter().any(|member| node_ids.contains(&member.node_id)) {
         // The status does not tell the old set of voters from the new one.
         return Some("the shard's voters are changing".to_owned());
     }
@@ -61,7 +62,7 @@ fn reason_to_keep(
         return None;
     }
     let voters = || leader.members.iter().filter(|member| member.voter);
-    let others = || voters().filter(|voter| voter.node_id != node_id);
+    let others = || voters().filter(|voter| !node_ids.contains(&voter.node_id));
     let problems: Vec<String> = others()
         .filter_map(|voter| {
             let problem = voter_problem(voter, group, leader, statuses.get(&voter.node_id))?;
@@ -75,6 +76,35 @@ fn reason_to_keep(
     (healthy < quorum).then(|| {
         format!("{healthy} of {total} voters would remain, and a quorum is {quorum}{problems}")
     })
+}
+
+/// For each zone, the shards that would have no quorum without it, even if all other voters are
+/// healthy. Empty if all nodes are in one zone, because their operator has not asked to survive its
+/// loss. Nodes without a zone count as one.
+pub fn shards_that_need_a_zone(
+    nodes: &[NodeInfo],
+    table: &PlacementTable,
+) -> BTreeMap<String, Vec<GroupId>> {
+    // The zone of a static peer is unknown until it has responded, as is its version.
+    let known = nodes.iter().filter(|node| !node.version.is_empty());
+    let known =
+        known.filter(|node| table.values().any(|row| row.replica_on(node.node_id).is_some()));
+    let zones = BTreeMap::from_iter(known.map(|node| (node.node_id, node.zone.as_str())));
+    let mut shards: BTreeMap<String, Vec<GroupId>> = BTreeMap::new();
+    if BTreeSet::from_iter(zones.values()).len() < 2 {
+        return shards;
+    }
+    for (group, row) in table.iter() {
+        let voters = row.replicas.iter().filter(|replica| replica.voter);
+        let voter_zones = Vec::from_iter(voters.map(|voter| zones.get(&voter.node_id).copied()));
+        for zone in BTreeSet::from_iter(voter_zones.iter().flatten()) {
+            let remaining = voter_zones.iter().filter(|other| **other != Some(*zone)).count();
+            if remaining <= voter_zones.len() / 2 {
+                shards.entry((*zone).to_owned()).or_default().push(*group);
+            }
+        }
+    }
+    shards
 }
 
 /// Why a voter does not count toward a quorum, if it does not. `status` is that of its node.
@@ -175,7 +205,7 @@ mod tests {
     }
 
     fn reasons(node_id: u64, statuses: &Statuses) -> String {
-        let blockers = stop_blockers(node_id, &PlacementTable::new(), statuses);
+        let blockers = stop_blockers(&[node_id], &PlacementTable::new(), statuses);
         blockers.into_iter().map(|blocker| blocker.reason).collect()
     }
 
@@ -211,6 +241,35 @@ mod tests {
         }
     }
 
+    /// Tries every way to put up to five healthy voters into three zones.
+    #[test]
+    fn zone_is_needed_exactly_if_it_may_not_stop() {
+        const ZONES: [&str; 3] = ["a", "b", ""];
+        for count in 1..=5 {
+            let ids = Vec::from_iter(1..=u64::from(count));
+            let mut table = fixed::table(1, &ids, count as _);
+            table.retain(|group, _| *group == GroupId::SYSTEM);
+            for layout in 0..3_usize.pow(count) {
+                let zone_of = |id: u64| ZONES[layout / 3_usize.pow(id as u32 - 1) % 3];
+                let node = |id: &u64| NodeInfo {
+                    node_id: *id,
+                    zone: zone_of(*id).into(),
+                    version: "1".into(),
+                    ..NodeInfo::default()
+                };
+                let needed = shards_that_need_a_zone(&Vec::from_iter(ids.iter().map(node)), &table);
+                for zone in ZONES {
+                    let inside =
+                        Vec::from_iter(ids.iter().copied().filter(|id| zone_of(*id) == zone));
+                    let blockers = stop_blockers(&inside, &table, &healthy(count.into()));
+                    assert_eq!(!blockers.is_empty(), 2 * inside.len() >= ids.len(), "{inside:?}");
+                    let has_alarm = !blockers.is_empty() && inside != ids;
+                    assert_eq!(needed.contains_key(zone), has_alarm, "{inside:?} of {count}");
+                }
+            }
+        }
+    }
+
     #[test]
     fn node_may_not_stop_if_the_quorum_is_unknown_or_needs_everyone() {
         assert_eq!(reasons(1, &healthy(1)), "0 of 1 voters would remain, and a quorum is 1");
@@ -222,7 +281,7 @@ mod tests {
         assert_eq!(reasons(3, &statuses), "the shard has no leader");
         assert_eq!(reasons(9, &statuses), "");
         // No node reports shard 0, which is group 1.
-        let blockers = stop_blockers(3, &fixed::table(1, &[1, 2, 3], 3), &healthy(3));
+        let blockers = stop_blockers(&[3], &fixed::table(1, &[1, 2, 3], 3), &healthy(3));
         let reason = "the shard has no leader".to_owned();
         assert_eq!(blockers, [StopBlocker { group: GroupId(1), reason }]);
     }

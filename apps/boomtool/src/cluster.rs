@@ -19,7 +19,7 @@ use boomerang_wire::proto::raft_group::State;
 use boomerang_wire::proto::rebalance_status::State as RebalanceState;
 use boomerang_wire::proto::{
     ClockRepair, ClusterNode, ClusterReplica, RaftGroup, RebalanceStatus, ReplicaComparison,
-    ReplicaDigest, SkipEntry,
+    ReplicaDigest, SkipEntry, StopCheck,
 };
 
 // The two results of `verdict_text` that mean that the replicas could be compared.
@@ -38,7 +38,17 @@ pub(super) async fn run(command: ClusterCommand, context: &Context) -> Result<()
         ClusterCommand::Verify => verify(&client, context).await,
         ClusterCommand::Move(args) => move_replica(&client, args, context).await,
         ClusterCommand::Drain { node, no_wait } => drain(&client, node, no_wait, context).await,
-        ClusterCommand::OkToStop { node } => ok_to_stop(&client, node, context).await,
+        ClusterCommand::OkToStop { node: Some(node), .. } => {
+            print_stop_check(&client.ok_to_stop(node).await?, &format!("node {node}"), context)
+        }
+        ClusterCommand::OkToStop { node: None, zone } => {
+            let zone = zone.unwrap_or_default();
+            print_stop_check(
+                &client.ok_to_stop_zone(&zone).await?,
+                &format!("zone {zone}"),
+                context,
+            )
+        }
         ClusterCommand::TransferLeaders { node, undo: true, .. } => {
             client.transfer_leaders(node, true).await?;
             print_node_result(context, node, "may lead again")
@@ -469,15 +479,15 @@ async fn drain(
     print_node_result(context, node, "drained")
 }
 
-async fn ok_to_stop(client: &Client, node: u64, context: &Context) -> Result<(), ToolError> {
-    let check = client.ok_to_stop(node).await?;
+/// `subject` names the node or the zone.
+fn print_stop_check(check: &StopCheck, subject: &str, context: &Context) -> Result<(), ToolError> {
     let text = || {
         let lines = check
             .blockers
             .iter()
             .map(|blocker| format!("shard {}  {}", shard_name(blocker.group), blocker.reason));
         match check.blockers.is_empty() {
-            true => format!("node {node}  ok to stop"),
+            true => format!("{subject}  ok to stop"),
             false => lines.collect::<Vec<_>>().join("\n"),
         }
     };
@@ -486,7 +496,7 @@ async fn ok_to_stop(client: &Client, node: u64, context: &Context) -> Result<(),
     match check.blockers.len() as u64 {
         0 => printed,
         shards => Err(ToolError::Failed(format!(
-            "do not stop node {node}: it is needed by {}",
+            "do not stop {subject}: it is needed by {}",
             pluralize(shards, "shard")
         ))),
     }
@@ -857,10 +867,13 @@ mod tests {
                 Action::Drain(args) if args.node_id == 2 => response(None),
                 Action::Drain(_) => rejection("node 9 not found"),
                 Action::Undrain(_) | Action::TransferLeaders(_) => response(None),
-                Action::OkToStop(proto::OkToStop { node_id }) => {
+                Action::OkToStop(proto::OkToStop { node_id, .. }) => {
                     let blocker = proto::StopBlocker { group: 4, reason: "no quorum".into() };
                     let blockers = if node_id == 1 { vec![blocker] } else { Vec::new() };
-                    response(Some(Body::StopCheck(proto::StopCheck { node_id, blockers })))
+                    response(Some(Body::StopCheck(proto::StopCheck {
+                        node_ids: vec![node_id],
+                        blockers,
+                    })))
                 }
                 Action::Compact(args) => {
                     let failed = if args.node_id == 2 { "no space" } else { "" };
@@ -946,7 +959,7 @@ mod tests {
         );
         assert_eq!(run("transfer-leaders 1 --undo").await.0, "node 1  may lead again\n");
         let (printed, result) = run("ok-to-stop 2 --json").await;
-        assert_eq!(printed, "{\"node\":2,\"blockers\":[],\"ok\":true}\n");
+        assert_eq!(printed, "{\"node_ids\":[2],\"blockers\":[],\"ok\":true}\n");
         result.unwrap();
         let (printed, result) = run("ok-to-stop 1").await;
         assert_eq!((&*printed, result.unwrap_err().exit_code()), ("shard 3  no quorum\n", 1));

@@ -116,7 +116,14 @@ impl Client {
 
     /// Lists the shards that would not keep a quorum of healthy, caught-up voters without a node.
     pub async fn ok_to_stop(&self, node_id: u64) -> Result<StopCheck, ClientError> {
-        body!(self.cluster_request(Action::OkToStop(OkToStop { node_id })).await?, StopCheck)
+        let request = OkToStop { node_id, ..Default::default() };
+        body!(self.cluster_request(Action::OkToStop(request)).await?, StopCheck)
+    }
+
+    /// Like [`Self::ok_to_stop`], for all nodes of a zone together.
+    pub async fn ok_to_stop_zone(&self, zone: &str) -> Result<StopCheck, ClientError> {
+        let request = OkToStop { zone: zone.to_owned(), ..Default::default() };
+        body!(self.cluster_request(Action::OkToStop(request)).await?, StopCheck)
     }
 
     /// Makes a node transfer its leaderships away until it restarts, or with `undo`, lets it lead

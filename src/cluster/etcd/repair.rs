@@ -82,7 +82,7 @@ fn obstacle(
             return Some(format!("node {holder} may be repairing its store"));
         }
     }
-    if let Some(blocker) = stop_blockers(node_id, table, statuses).first() {
+    if let Some(blocker) = stop_blockers(&[node_id], table, statuses).first() {
         return Some(format!("shard {} needs this node: {}", blocker.group, blocker.reason));
     }
     for (&group, row) in table {

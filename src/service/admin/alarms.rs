@@ -8,6 +8,7 @@ use std::time::Duration;
 use boomerang_base::held_clock::HELD_CLOCK_ADVICE;
 use boomerang_cluster::PlacementControl;
 use boomerang_cluster::etcd::EtcdControl;
+use boomerang_cluster::health::shards_that_need_a_zone;
 use boomerang_core::time_format::format_instant;
 use boomerang_core::{GroupId, Permission};
 use boomerang_wire::peer::{BudgetShortage, NodeStatus, ShardComparison};
@@ -90,6 +91,7 @@ pub(crate) async fn list(
     if session.caller.check(Permission::ManageCluster).is_ok() {
         collector.check_cluster(node, session).await?;
         collector.check_links(&super::cluster::statuses(node));
+        collector.check_zones(node);
         collector.check_differences(&node.cluster.comparisons().differences());
         if let PlacementControl::Etcd(etcd) = &service.control {
             collector.check_placement(etcd);
@@ -214,6 +216,7 @@ impl AlarmCollector {
                 (Warning, "Bring the missing nodes back, and check those with stuck replicas.")
             }
             AlarmKind::TooFewNodes => (Warning, "Add nodes, or undrain the drained ones."),
+            AlarmKind::QuorumInZone => (Warning, "Spread the nodes over at least three zones."),
             AlarmKind::ReplicasDiverged => {
                 (Critical, "Follow the runbook 'Diverged replicas' to rebuild the wrong replicas.")
             }
@@ -373,6 +376,19 @@ impl AlarmCollector {
             );
             let subject = (nodes.len() == 1).then(|| nodes[0].clone());
             self.raise(AlarmKind::ReplicasDiverged, subject, text);
+        }
+    }
+
+    fn check_zones(&mut self, node: &Node) {
+        for (zone, shards) in shards_that_need_a_zone(&node.cluster.nodes(), &node.cluster.table())
+        {
+            let shards = pluralize(shards.len() as u64, "shard", "shards");
+            let nodes = match zone.as_str() {
+                "" => "the nodes that have no zone".to_owned(),
+                zone => format!("zone '{zone}'"),
+            };
+            let text = format!("{shards} would have no quorum without {nodes}.");
+            self.raise(AlarmKind::QuorumInZone, None, text);
         }
     }
 

@@ -146,7 +146,7 @@ async fn handle(
             Ok(None)
         }
         Some(Action::OkToStop(params)) => {
-            Ok(Some(Body::StopCheck(ok_to_stop(&service.node, params.node_id).await?)))
+            Ok(Some(Body::StopCheck(ok_to_stop(&service.node, params).await?)))
         }
         Some(Action::TransferLeaders(params)) => {
             transfer_leaders(service, session, params).await?;
@@ -200,14 +200,29 @@ fn require_node(node: &Node, node_id: u64) -> Result<(), Problem> {
     }
 }
 
-async fn ok_to_stop(node: &Node, node_id: u64) -> Result<proto::StopCheck, Problem> {
-    require_node(node, node_id)?;
+async fn ok_to_stop(node: &Node, request: proto::OkToStop) -> Result<proto::StopCheck, Problem> {
+    let node_ids = match (request.node_id, request.zone.as_str()) {
+        (node_id, "") => require_node(node, node_id).map(|()| vec![node_id])?,
+        (0, zone) => nodes_in_zone(node, zone)?,
+        _ => return Err(Problem::invalid("zone", "must not be set together with node_id")),
+    };
     let statuses = current_statuses(&node.cluster, &*node.clock).await;
     let table = node.cluster.table();
-    let blockers = stop_blockers(node_id, &table, &statuses)
+    let blockers = stop_blockers(&node_ids, &table, &statuses)
         .into_iter()
         .map(|StopBlocker { group, reason }| proto::StopBlocker { group: group.0.into(), reason });
-    Ok(proto::StopCheck { node_id, blockers: blockers.collect() })
+    Ok(proto::StopCheck { node_ids, blockers: blockers.collect() })
+}
+
+fn nodes_in_zone(node: &Node, zone: &str) -> Result<Vec<u64>, Problem> {
+    let nodes = node.cluster.nodes().into_iter().filter(|node| node.zone == zone);
+    let node_ids = Vec::from_iter(nodes.map(|node| node.node_id));
+    // A misspelled zone must not look safe to stop.
+    if node_ids.is_empty() {
+        let text = "no node is in this zone; 'boomtool cluster status' shows the zones";
+        return Err(Problem::new(Code::NotFound, text));
+    }
+    Ok(node_ids)
 }
 
 async fn transfer_leaders(
@@ -738,7 +753,8 @@ mod tests {
         let fixture = TestNode::start().await;
         let admin = fixture.admin();
         let request = |action| ClusterRequest { action: Some(action) };
-        let ok_to_stop = |node_id| request(Action::OkToStop(proto::OkToStop { node_id }));
+        let ok_to_stop =
+            |node_id| request(Action::OkToStop(proto::OkToStop { node_id, zone: String::new() }));
         let transfer = |node_id, undo| {
             request(Action::TransferLeaders(proto::TransferLeaders { node_id, undo }))
         };

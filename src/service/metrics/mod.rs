@@ -23,6 +23,7 @@ use boomerang_base::blocking;
 use boomerang_base::metric_types::Labels;
 use boomerang_base::metrics::{OTHER, to_gauge};
 use boomerang_cluster::PlacementControl;
+use boomerang_cluster::health::shards_that_need_a_zone;
 use boomerang_core::locks::Mutex;
 use boomerang_core::{GroupId, InstantMs, NamespaceId};
 use boomerang_raft::Group;
@@ -320,6 +321,8 @@ fn set_cluster_gauges(service: &Service) {
     metrics.shards_leaderless.set(to_gauge(leaderless));
     metrics.shards_under_replicated.set(to_gauge(count(State::UnderReplicated)));
     metrics.shards_quorum_lost.set(to_gauge(alarms::shards_without_quorum(&groups)));
+    let needed_zones = shards_that_need_a_zone(&node.cluster.nodes(), &node.cluster.table());
+    metrics.zones_needed_for_quorum.set(to_gauge(needed_zones.len()));
     metrics.shards_diverged.set(to_gauge(node.cluster.comparisons().differences().len()));
     let stopped = node.cluster.groups().all().into_iter().filter(|group| group.failure().is_some());
     metrics.replicas_stopped.set(to_gauge(stopped.count()));

@@ -4,6 +4,7 @@ use boomerang_core::{GroupId, ShardId};
 use boomerang_schema::keys::Key;
 use boomerang_schema::overlay::Write;
 use boomerang_store::Store;
+use boomerang_testkit::cluster::Membership;
 use reqwest::Method;
 use serde_json::Value;
 
@@ -69,6 +70,36 @@ fn difference_found_by_verify_is_an_alarm_until_the_node_is_rebuilt() {
     for node in &cluster.nodes {
         wait_for_alarms(node, "replicas_diverged", &[]);
     }
+}
+
+#[test]
+#[ignore = "ci: cluster"]
+fn zone_with_a_quorum_is_an_alarm_and_may_not_stop() {
+    let mut zones = ["a", "a", "b"].into_iter();
+    let mut cluster = Cluster::start(3, Membership::Peers, &["--shards", "1"], |node| {
+        node.flags.push(format!("--zone={}", zones.next().unwrap()));
+    });
+    let alarm = "2 shards would have no quorum without zone 'a'.";
+    wait_for_alarms(&cluster.nodes[0], "quorum_in_zone", &[alarm]);
+    assert_eq!(cluster.nodes[0].metric("boomerang_zones_needed_for_quorum"), 1.0);
+    let wait_for_check = |cluster: &Cluster, zone: &str, expected_code: i32, text: &str| {
+        eventually_within(TIMEOUT, &format!("zone {zone} has the result '{text}'"), || {
+            let (code, checks, stderr) = cluster.run(&["cluster", "ok-to-stop", "--zone", zone]);
+            let output = format!("{} {stderr}", Value::from(checks));
+            if code == expected_code && output.contains(text) { Ok(()) } else { Err(output) }
+        });
+    };
+    wait_for_check(&cluster, "b", 0, r#""node_ids":[3]"#);
+    wait_for_check(&cluster, "a", 1, "1 of 3 voters would remain");
+    assert_ne!(cluster.run(&["cluster", "ok-to-stop", "--zone", "c"]).0, 0, "an unknown zone");
+
+    assert_eq!(cluster.nodes[1].terminate(), Some(0));
+    cluster.nodes[1].restart_with_edited_flags(|flags| {
+        flags.retain(|flag| flag != "--zone=a");
+        flags.push("--zone=c".into());
+    });
+    wait_for_alarms(&cluster.nodes[0], "quorum_in_zone", &[]);
+    wait_for_check(&cluster, "a", 0, r#""node_ids":[1]"#);
 }
 
 #[test]

@@ -91,20 +91,25 @@ Examples:
         #[arg(long)]
         no_wait: bool,
     },
-    /// Check that stopping a node would leave every shard with a quorum
+    /// Check that stopping a node or a zone would leave every shard with a quorum
     #[command(
-        long_about = "Check that stopping a node would leave every shard with a quorum.\n\nOnly \
+        long_about = "Check that stopping a node or a zone would leave every shard with a \
+                      quorum.\n\nOnly \
                       voters that are healthy and caught up count. If a shard needs the node, the \
                       command prints the reason and exits with code 1. It does not reserve \
-                      anything, so check and stop one node at a time.",
+                      anything, so check and stop one node or zone at a time.",
         after_help = "\
 Examples:
   boomtool cluster ok-to-stop 3
-  boomtool cluster ok-to-stop 3 --json | jq '.blockers[]'"
+  boomtool cluster ok-to-stop --zone b --json | jq '.blockers[]'"
     )]
     OkToStop {
         /// Node ID
-        node: u64,
+        #[arg(required_unless_present = "zone", conflicts_with = "zone")]
+        node: Option<u64>,
+        /// Check all nodes of this zone together
+        #[arg(long, value_name = "NAME", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+        zone: Option<String>,
     },
     /// Move leadership, but no replicas, off a node
     #[command(

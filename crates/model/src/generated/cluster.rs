@@ -21,6 +21,14 @@ pub struct NodePath {
 
 #[derive(Debug, Clone, Default, Deserialize, IntoParams)]
 #[into_params(parameter_in = Path)]
+pub struct ZonePath {
+    /// The `--zone` of the nodes.
+    #[param(example = "a")]
+    pub zone: String,
+}
+
+#[derive(Debug, Clone, Default, Deserialize, IntoParams)]
+#[into_params(parameter_in = Path)]
 pub struct GroupPath {
     /// Shard number, or `system`.
     #[param(pattern = "^([0-9]{1,4}|system)$", example = "0")]
@@ -150,20 +158,21 @@ impl From<proto::ClusterNode> for Node {
     }
 }
 
-/// Whether a node can be stopped without making a shard unavailable.
+/// Whether nodes can be stopped without making a shard unavailable.
 #[derive(Debug, Clone, Default, Serialize, ToSchema)]
 pub struct StopCheck {
-    pub node: u64,
-    /// The shards that need the node. Empty if it is safe to stop the node.
+    /// The nodes that were checked.
+    pub node_ids: Vec<u64>,
+    /// The shards that need them. Empty if it is safe to stop them.
     pub blockers: Vec<StopBlocker>,
-    /// Whether every shard would keep a quorum of healthy, caught-up voters without the node.
+    /// Whether every shard would keep a quorum of healthy, caught-up voters without them.
     pub ok: bool,
 }
 
 impl StopCheck {
     pub(crate) fn copy_from(message: proto::StopCheck) -> Self {
         Self {
-            node: message.node_id,
+            node_ids: message.node_ids,
             blockers: message.blockers.into_iter().map(StopBlocker::from).collect(),
             ok: Default::default(),
         }
@@ -672,6 +681,8 @@ impl From<proto::ActivitySecond> for ActivitySecond {
 ///   back several others.
 /// - `link_broken`: A node is running, but another cannot connect to it, or large packets between
 ///   them are lost.
+/// - `quorum_in_zone`: The nodes are in several zones, and a shard would have no quorum without one
+///   of them.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum AlarmKind {
@@ -701,6 +712,7 @@ pub enum AlarmKind {
     ShardStopped,
     ScheduleBehind,
     LinkBroken,
+    QuorumInZone,
 }
 
 impl AlarmKind {
@@ -732,6 +744,7 @@ impl AlarmKind {
             23 => Some(Self::ShardStopped),
             24 => Some(Self::ScheduleBehind),
             25 => Some(Self::LinkBroken),
+            26 => Some(Self::QuorumInZone),
             _ => None,
         }
     }
@@ -764,6 +777,7 @@ impl AlarmKind {
             Self::ShardStopped => 23,
             Self::ScheduleBehind => 24,
             Self::LinkBroken => 25,
+            Self::QuorumInZone => 26,
         }
     }
 }

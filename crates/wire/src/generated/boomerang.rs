@@ -4855,18 +4855,23 @@ pub mod cluster_request {
 /// Checks whether every shard that has a voter on a node would keep a quorum of healthy, caught-up
 /// voters without that node.
 #[allow(clippy::all)]
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct OkToStop {
+    /// Set either this or `zone`.
     #[prost(uint64, tag = "1")]
     pub node_id: u64,
+    /// Checks whether all nodes of this zone can be stopped together.
+    #[prost(string, tag = "2")]
+    pub zone: ::prost::alloc::string::String,
 }
 /// The result of an `OkToStop` request.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct StopCheck {
-    #[prost(uint64, tag = "1")]
-    pub node_id: u64,
-    /// The shards that need the node. Empty if it is safe to stop the node.
+    /// The nodes that were checked.
+    #[prost(uint64, repeated, tag = "1")]
+    pub node_ids: ::prost::alloc::vec::Vec<u64>,
+    /// The shards that need them. Empty if it is safe to stop them.
     #[prost(message, repeated, tag = "2")]
     pub blockers: ::prost::alloc::vec::Vec<StopBlocker>,
 }
@@ -9452,6 +9457,8 @@ pub enum AlarmKind {
     UnderReplicated = 10,
     /// The cluster has fewer nodes than `--replicas`, not counting drained ones.
     TooFewNodes = 11,
+    /// The nodes are in several zones, and a shard would have no quorum without one of them.
+    QuorumInZone = 26,
     /// The replicas of a shard have different data.
     ReplicasDiverged = 12,
     /// A shard, or one of its replicas, cannot apply a log entry, or its replicas have different
@@ -9498,6 +9505,7 @@ impl AlarmKind {
             Self::Relaying => "ALARM_KIND_RELAYING",
             Self::UnderReplicated => "ALARM_KIND_UNDER_REPLICATED",
             Self::TooFewNodes => "ALARM_KIND_TOO_FEW_NODES",
+            Self::QuorumInZone => "ALARM_KIND_QUORUM_IN_ZONE",
             Self::ReplicasDiverged => "ALARM_KIND_REPLICAS_DIVERGED",
             Self::ShardStopped => "ALARM_KIND_SHARD_STOPPED",
             Self::NoController => "ALARM_KIND_NO_CONTROLLER",
@@ -9528,6 +9536,7 @@ impl AlarmKind {
             "ALARM_KIND_RELAYING" => Some(Self::Relaying),
             "ALARM_KIND_UNDER_REPLICATED" => Some(Self::UnderReplicated),
             "ALARM_KIND_TOO_FEW_NODES" => Some(Self::TooFewNodes),
+            "ALARM_KIND_QUORUM_IN_ZONE" => Some(Self::QuorumInZone),
             "ALARM_KIND_REPLICAS_DIVERGED" => Some(Self::ReplicasDiverged),
             "ALARM_KIND_SHARD_STOPPED" => Some(Self::ShardStopped),
             "ALARM_KIND_NO_CONTROLLER" => Some(Self::NoController),

@@ -115,6 +115,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = endpoints![
     undrain_node,
     forget_node,
     check_node_stop,
+    check_zone_stop,
     transfer_leaders,
     undo_transfer_leaders,
     move_replica,
@@ -2103,6 +2104,29 @@ async fn check_node_stop(
 ) -> Result<Response, Failure> {
     let mut request = proto::OkToStop::default();
     request.node_id = node_path.id;
+    let action = Some(proto::cluster_request::Action::OkToStop(request));
+    let request = proto::ClusterRequest { action };
+    let response = caller.call(request).await?;
+    let response = match response.body {
+        Some(proto::cluster_response::Body::StopCheck(part)) => Some(part),
+        _ => None,
+    }
+    .ok_or_else(Failure::incomplete)?;
+    Ok(json_response(StatusCode::OK, &StopCheck::from(response)))
+}
+
+/// Check whether all nodes of a zone can be stopped together
+#[endpoint(
+    get, path = "/v1/cluster/zones/{zone}/ok-to-stop", tag = "cluster",
+    params(ZonePath),
+    responses((status = 200, description = "The result, and the shards that need the zone", body = StopCheck))
+)]
+async fn check_zone_stop(
+    caller: HttpCaller,
+    Path(zone_path): Path<ZonePath>,
+) -> Result<Response, Failure> {
+    let mut request = proto::OkToStop::default();
+    request.zone = zone_path.zone;
     let action = Some(proto::cluster_request::Action::OkToStop(request));
     let request = proto::ClusterRequest { action };
     let response = caller.call(request).await?;
