@@ -1,5 +1,5 @@
 //! Metric types that `prometheus_client` lacks: histograms and request counters that take no lock,
-//! and labeled gauges whose series are replaced together.
+//! and labeled gauges and counters whose series are replaced together.
 
 use std::fmt;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -179,6 +179,30 @@ impl<V: EncodeGaugeValue> EncodeMetric for LabeledGauge<V> {
 
     fn metric_type(&self) -> MetricType {
         MetricType::Gauge
+    }
+}
+
+/// Like [`LabeledGauge`], for values that only increase while their series exists.
+#[derive(Debug, Clone, Default)]
+pub struct LabeledCounter(LabeledGauge<u64>);
+
+impl LabeledCounter {
+    pub fn replace(&self, series: impl IntoIterator<Item = (Labels, u64)>) {
+        self.0.replace(series);
+    }
+}
+
+impl EncodeMetric for LabeledCounter {
+    fn encode(&self, mut encoder: MetricEncoder<'_>) -> fmt::Result {
+        let Self(LabeledGauge(series)) = self;
+        for (labels, count) in series.lock().iter() {
+            encoder.encode_family(labels)?.encode_counter::<NoLabelSet, u64, u64>(count, None)?;
+        }
+        Ok(())
+    }
+
+    fn metric_type(&self) -> MetricType {
+        MetricType::Counter
     }
 }
 

@@ -16,7 +16,9 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::{Metric, Registry, Unit};
 
 use crate::events::Events;
-use crate::metric_types::{Histogram, LabeledGauge, Labels, RequestDurations, Requests};
+use crate::metric_types::{
+    Histogram, LabeledCounter, LabeledGauge, Labels, RequestDurations, Requests,
+};
 use crate::trace::Tracer;
 
 /// The label value of a series that combines several names. It is not a valid name.
@@ -197,6 +199,16 @@ metrics! {
     pub namespace_tasks: LabeledGauge,
     /// Dead letters in the shards that this node leads
     pub namespace_dead_letters: LabeledGauge,
+    /// Size of a namespace's data before compression, in the shards that this node leads
+    pub namespace_stored_bytes: LabeledGauge,
+    /// Responses to a namespace's clients that called this node. A batch counts once
+    pub namespace_requests: LabeledCounter,
+    /// Those responses that were an error other than `not_found` or `not_leader`
+    pub namespace_rejections: LabeledCounter,
+    /// Attempts of a namespace's tasks and jobs that this node started
+    pub namespace_deliveries: LabeledCounter,
+    /// Attempts of a namespace's tasks and jobs that failed
+    pub namespace_failures: LabeledCounter,
     /// Due tasks that wait for a destination's pause or limits, in the shards that this node leads
     pub tasks_parked: Gauge,
     /// Failed requests for a share of the destinations' limits. Their tasks wait meanwhile

@@ -202,6 +202,7 @@ pub fn local_status(cluster: &Cluster, clock: &dyn Clock) -> peer::NodeStatus {
         sealing_keys: cluster.sealing_keys(),
         destinations_relayed: cluster.destinations_relayed().load(Ordering::Relaxed),
         budget_shortages: cluster.budget_shortages(),
+        namespace_rates: cluster.namespace_rates(),
         silent_peers: cluster.peers_with(LinkFault::Silent),
         blocked_peers: cluster.peers_with(LinkFault::Blocked),
         paused_shards: cluster.leader_state().paused_shards(),

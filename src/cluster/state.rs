@@ -16,7 +16,7 @@ use boomerang_dispatch::LeaderState;
 use boomerang_raft::identity::{ClusterId, PeerChannel};
 use boomerang_raft::link::LinkFault;
 use boomerang_raft::{Groups, PeerNetwork, ReplicaId};
-use boomerang_wire::peer::BudgetShortage;
+use boomerang_wire::peer::{BudgetShortage, NamespaceRates};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
@@ -93,6 +93,7 @@ struct ClusterInner {
     sealing_keys: OnceLock<Vec<String>>,
     destinations_relayed: AtomicU32,
     budget_shortages: RwLock<Vec<BudgetShortage>>,
+    namespace_rates: RwLock<Vec<NamespaceRates>>,
     stopping: AtomicBool,
     /// Whether startup has finished and the node serves clients.
     started: AtomicBool,
@@ -138,6 +139,7 @@ impl Cluster {
             sealing_keys: OnceLock::new(),
             destinations_relayed: AtomicU32::new(0),
             budget_shortages: RwLock::default(),
+            namespace_rates: RwLock::default(),
             stopping: AtomicBool::new(false),
             started: AtomicBool::new(false),
             avoids_leadership: AtomicBool::new(false),
@@ -442,6 +444,14 @@ impl Cluster {
 
     pub fn set_budget_shortages(&self, shortages: Vec<BudgetShortage>) {
         *self.inner.budget_shortages.write() = shortages;
+    }
+
+    pub(crate) fn namespace_rates(&self) -> Vec<NamespaceRates> {
+        self.inner.namespace_rates.read().clone()
+    }
+
+    pub fn set_namespace_rates(&self, rates: Vec<NamespaceRates>) {
+        *self.inner.namespace_rates.write() = rates;
     }
 
     pub fn set_started(&self) {

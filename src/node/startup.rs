@@ -617,6 +617,8 @@ impl Host {
         }
         let budget_monitor = service.monitor_budgets(settings.server.service.metrics_names_max);
         tasks.spawn(groups.panic_guarded("budget monitor", budget_monitor));
+        let load_monitor = service.monitor_load(settings.server.service.metrics_names_max);
+        tasks.spawn(groups.panic_guarded("load monitor", load_monitor));
         if let Some(backups) = settings.backups.clone() {
             let scheduler = BackupScheduler {
                 settings: backups,

@@ -51,7 +51,7 @@ pub fn handle<'a>(
         return None;
     };
     let span = RequestSpan::start(&service.node, &session, &mut payload, None);
-    let timer = RequestTimer::start(&payload);
+    let timer = RequestTimer::start(&payload, session.caller.owner.namespace);
     let metrics = service.node.metrics.clone();
     // A long poll that its client abandons is not a failure of the server.
     let abandoned = timer.is_long_poll().then(|| disconnected.clone());
@@ -193,7 +193,7 @@ pub fn call_in_trace(
     mut request: Payload,
     header: Option<TraceContext>,
 ) -> BoxFuture<'_, Result<Box<Payload>, Problem>> {
-    let timer = RequestTimer::start(&request);
+    let timer = RequestTimer::start(&request, session.caller.owner.namespace);
     let span = RequestSpan::start(&service.node, &session, &mut request, header);
     let admitted = check_suspension(service, &session, &request);
     let response = admitted.map(|()| call_unobserved(service, session, Box::new(request)));

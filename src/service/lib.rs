@@ -347,6 +347,11 @@ impl Service {
         metrics::budgets::run(self.node.clone(), names_max).boxed()
     }
 
+    /// Returns the loop that reports the load of each namespace.
+    pub fn monitor_load(&self, names_max: usize) -> BoxFuture<'static, ()> {
+        metrics::load::run(self.node.clone(), names_max).boxed()
+    }
+
     /// Reads a queue's settings from the local replica.
     pub fn queue_settings(
         &self,

@@ -898,7 +898,7 @@ mod tests {
                         RebalanceStatus { state: state.into(), shards: 3, ..Default::default() };
                     response(Some(Body::RebalanceStatus(status)))
                 }
-                Action::Settings(_) => rejection("unexpected settings request"),
+                Action::Settings(_) | Action::Load(_) => rejection("unexpected request"),
                 Action::ResumeDelivery(_) | Action::CountOverdue(_) | Action::SkipEntry(_) => {
                     rejection("unexpected request")
                 }

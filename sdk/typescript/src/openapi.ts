@@ -2469,6 +2469,23 @@ export interface paths {
         patch?: never;
         trace?: never;
     };
+    "/v1/cluster/zones/{zone}/ok-to-stop": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /** Check whether all nodes of a zone can be stopped together */
+        get: operations["check_zone_stop"];
+        put?: never;
+        post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
     "/v1/nodes/{id}/transfer-leaders": {
         parameters: {
             query?: never;
@@ -2562,6 +2579,23 @@ export interface paths {
          * @description This cannot be undone: the number of shards never decreases.
          */
         post: operations["rebalance_cluster"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/v1/cluster/load": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /** Get the load of each namespace */
+        get: operations["get_load"];
+        put?: never;
+        post?: never;
         delete?: never;
         options?: never;
         head?: never;
@@ -2899,9 +2933,11 @@ export interface components {
          *       back several others.
          *     - `link_broken`: A node is running, but another cannot connect to it, or large packets between
          *       them are lost.
+         *     - `quorum_in_zone`: The nodes are in several zones, and a shard would have no quorum without one
+         *       of them.
          * @enum {string}
          */
-        AlarmKind: "no_leader" | "paused" | "quorum_lost" | "node_down" | "node_stalled" | "store_corrupt" | "disk_low" | "compaction_behind" | "clock_skew" | "relaying" | "under_replicated" | "too_few_nodes" | "replicas_diverged" | "no_controller" | "overdue" | "dead_letters" | "backup_failing" | "quota" | "incomplete" | "budget_exhausted" | "no_handler" | "no_worker" | "shard_stopped" | "schedule_behind" | "link_broken";
+        AlarmKind: "no_leader" | "paused" | "quorum_lost" | "node_down" | "node_stalled" | "store_corrupt" | "disk_low" | "compaction_behind" | "clock_skew" | "relaying" | "under_replicated" | "too_few_nodes" | "replicas_diverged" | "no_controller" | "overdue" | "dead_letters" | "backup_failing" | "quota" | "incomplete" | "budget_exhausted" | "no_handler" | "no_worker" | "shard_stopped" | "schedule_behind" | "link_broken" | "quorum_in_zone";
         /**
          * @description The urgency of an alarm. The most urgent value is the lowest.
          * @enum {string}
@@ -3353,6 +3389,13 @@ export interface components {
             groups_ok: number;
             /** @description Number of groups without a leader. They cannot store or deliver tasks */
             groups_without_leader: number;
+        };
+        /** @description What each namespace asks of the cluster, and what it stores. */
+        ClusterLoad: {
+            /** @description Those with the most requests and deliveries come first. */
+            namespaces: components["schemas"]["NamespaceLoad"][];
+            /** @description False if a node or a shard did not respond, so that the figures may be too low. */
+            is_complete: boolean;
         };
         /** @description A container for the worker to run. */
         Container: {
@@ -4622,6 +4665,43 @@ export interface components {
             callback_allow?: string[];
             /** @description The namespace's clients are rejected, no task is delivered and no job is leased. */
             suspended: boolean;
+        };
+        /**
+         * @description The rates are averages over about ten seconds. Each node reports those of its 50 busiest
+         *     namespaces.
+         */
+        NamespaceLoad: {
+            namespace: string;
+            /**
+             * Format: double
+             * @description A batch counts as one request.
+             */
+            requests_per_second: number;
+            /**
+             * Format: double
+             * @description The requests that ended with an error other than `not_found` or `not_leader`.
+             */
+            rejections_per_second: number;
+            /**
+             * Format: double
+             * @description Attempts of tasks and jobs that started.
+             */
+            deliveries_per_second: number;
+            /**
+             * Format: double
+             * @description Attempts that failed.
+             */
+            failures_per_second: number;
+            /**
+             * Format: int64
+             * @description Pending tasks and unfinished jobs.
+             */
+            tasks: number;
+            /**
+             * Format: int64
+             * @description The size of its data as the byte quota counts it, for one replica and before compression.
+             */
+            stored_bytes: number;
         };
         /** @description A list of namespaces. */
         Namespaces: {
@@ -6551,13 +6631,13 @@ export interface components {
             shard?: number | null;
             reason: string;
         };
-        /** @description Whether a node can be stopped without making a shard unavailable. */
+        /** @description Whether nodes can be stopped without making a shard unavailable. */
         StopCheck: {
-            /** Format: int64 */
-            node: number;
-            /** @description The shards that need the node. Empty if it is safe to stop the node. */
+            /** @description The nodes that were checked. */
+            node_ids: number[];
+            /** @description The shards that need them. Empty if it is safe to stop them. */
             blockers: components["schemas"]["StopBlocker"][];
-            /** @description Whether every shard would keep a quorum of healthy, caught-up voters without the node. */
+            /** @description Whether every shard would keep a quorum of healthy, caught-up voters without them. */
             ok: boolean;
         };
         /** @description A task and its current state. A finished task has no payload. */
@@ -14646,6 +14726,51 @@ export interface operations {
             504: components["responses"]["GatewayTimeout"];
         };
     };
+    check_zone_stop: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path: {
+                /**
+                 * @description The `--zone` of the nodes.
+                 * @example a
+                 */
+                zone: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description The result, and the shards that need the zone */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["StopCheck"];
+                };
+            };
+            307: components["responses"]["TemporaryRedirect"];
+            400: components["responses"]["BadRequest"];
+            401: components["responses"]["Unauthorized"];
+            403: components["responses"]["Forbidden"];
+            404: components["responses"]["NotFound"];
+            409: components["responses"]["Conflict"];
+            413: components["responses"]["ContentTooLarge"];
+            415: components["responses"]["UnsupportedMediaType"];
+            429: components["responses"]["TooManyRequests"];
+            503: components["responses"]["ServiceUnavailable"];
+            504: components["responses"]["GatewayTimeout"];
+        };
+    };
     transfer_leaders: {
         parameters: {
             query?: {
@@ -14891,6 +15016,45 @@ export interface operations {
                     [name: string]: unknown;
                 };
                 content?: never;
+            };
+            307: components["responses"]["TemporaryRedirect"];
+            400: components["responses"]["BadRequest"];
+            401: components["responses"]["Unauthorized"];
+            403: components["responses"]["Forbidden"];
+            404: components["responses"]["NotFound"];
+            409: components["responses"]["Conflict"];
+            413: components["responses"]["ContentTooLarge"];
+            415: components["responses"]["UnsupportedMediaType"];
+            429: components["responses"]["TooManyRequests"];
+            503: components["responses"]["ServiceUnavailable"];
+            504: components["responses"]["GatewayTimeout"];
+        };
+    };
+    get_load: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description The namespaces, busiest first */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ClusterLoad"];
+                };
             };
             307: components["responses"]["TemporaryRedirect"];
             400: components["responses"]["BadRequest"];

@@ -1,5 +1,5 @@
 //! Event counts on this node for each second of the last minute, per owner (a client in a
-//! namespace).
+//! namespace), and the load of each namespace.
 
 use std::collections::BTreeMap;
 
@@ -19,6 +19,24 @@ pub struct Tally {
     pub events: BTreeMap<EventType, u64>,
     /// Number of attempts by lateness in microseconds. Lateness is rounded up by at most an eighth.
     pub lateness_us: BTreeMap<u64, u64>,
+}
+
+/// What a namespace has asked of this node.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Load {
+    pub requests: u64,
+    /// The part of `requests` that was rejected.
+    pub rejections: u64,
+    /// Attempts of tasks and jobs that started.
+    pub deliveries: u64,
+    /// Attempts that failed.
+    pub failures: u64,
+}
+
+impl Load {
+    pub fn to_array(self) -> [u64; 4] {
+        [self.requests, self.rejections, self.deliveries, self.failures]
+    }
 }
 
 /// Tallies by Unix second, namespace and owner.

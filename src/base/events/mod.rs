@@ -12,7 +12,7 @@ pub mod activity;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-use activity::{Activity, Tally};
+use activity::{Activity, Load, Tally};
 use boomerang_core::locks::Mutex;
 use boomerang_core::{
     AccessScope, ClientId, GroupId, InstantMs, ItemId, NamespaceId, Owner, Tags, WorkerId,
@@ -172,6 +172,8 @@ impl Event {
 /// The events of one node.
 pub struct Events {
     ring: Mutex<Ring>,
+    /// The requests' part of the load. It has its own lock, so that they do not delay deliveries.
+    requests: Mutex<BTreeMap<NamespaceId, Load>>,
     last_number: watch::Sender<u64>,
 }
 
@@ -199,6 +201,8 @@ struct Ring {
     /// The counts for the next summary events.
     omitted: BTreeMap<(Audience, EventType), u64>,
     activity: Activity,
+    /// The deliveries and failures since the last call of [`Events::take_load`].
+    load: BTreeMap<NamespaceId, Load>,
 }
 
 impl Subject {
@@ -208,6 +212,16 @@ impl Subject {
 }
 
 impl Ring {
+    fn count(&mut self, now_ms: InstantMs, audience: Audience, event_type: EventType, count: u64) {
+        self.activity.count(now_ms, audience.controller, event_type, count);
+        let load = self.load.entry(audience.owner.namespace);
+        match event_type {
+            EventType::Dispatched => load.or_default().deliveries += count,
+            EventType::Retried | EventType::Dead => load.or_default().failures += count,
+            _ => {}
+        }
+    }
+
     fn has_capacity(&self, owner: Owner) -> bool {
         let in_namespace = self.emitted_by_namespace.get(&owner.namespace);
         in_namespace.is_none_or(|emitted| *emitted < PER_NAMESPACE_MAX)
@@ -256,7 +270,11 @@ impl Ring {
 impl Default for Events {
     fn default() -> Self {
         let ring = Ring { bytes_max: DEFAULT_BYTES_MAX, ..Ring::default() };
-        Self { ring: Mutex::new(ring), last_number: watch::Sender::new(0) }
+        Self {
+            ring: Mutex::new(ring),
+            requests: Mutex::default(),
+            last_number: watch::Sender::new(0),
+        }
     }
 }
 
@@ -287,7 +305,7 @@ impl Events {
         let owner = audience.owner;
         let mut ring = self.ring.lock();
         ring.roll_over(now_ms);
-        ring.activity.count(now_ms, audience.controller, event_type, 1);
+        ring.count(now_ms, audience, event_type, 1);
         let Some(subject) = subject.filter(|_| ring.has_capacity(owner)) else {
             *ring.omitted.entry((audience, event_type)).or_default() += 1;
             return;
@@ -312,8 +330,26 @@ impl Events {
         let audience: Audience = audience.into();
         let mut ring = self.ring.lock();
         ring.roll_over(now_ms);
-        ring.activity.count(now_ms, audience.controller, event_type, count);
+        ring.count(now_ms, audience, event_type, count);
         *ring.omitted.entry((audience, event_type)).or_default() += count;
+    }
+
+    pub fn count_request(&self, namespace: NamespaceId, is_rejected: bool) {
+        let mut requests = self.requests.lock();
+        let load = requests.entry(namespace).or_default();
+        load.requests += 1;
+        load.rejections += u64::from(is_rejected);
+    }
+
+    /// Returns the load since the last call.
+    pub fn take_load(&self) -> BTreeMap<NamespaceId, Load> {
+        let mut all = std::mem::take(&mut *self.requests.lock());
+        let attempts = std::mem::take(&mut self.ring.lock().load);
+        for (namespace, Load { deliveries, failures, .. }) in attempts {
+            let load = all.entry(namespace).or_default();
+            *load = Load { deliveries, failures, ..*load };
+        }
+        all
     }
 
     /// Records that a first attempt of `owner` was sent `late_us` after its due time.

@@ -100,6 +100,7 @@ async fn handle(
         Some(Action::Nodes(_)) => Ok(Some(Body::Nodes(nodes(service)))),
         Some(Action::Groups(_)) => Ok(Some(Body::Groups(groups(service)))),
         Some(Action::Settings(_)) => Ok(Some(Body::Settings(settings(service)))),
+        Some(Action::Load(_)) => Ok(Some(Body::Load(super::load::of_cluster(service).await?))),
         Some(Action::Verify(params)) => {
             let group = parse_group(&service.node, params.group)?;
             let from = HEXLOWER.decode(params.cursor.as_bytes()).map_err(|_| {

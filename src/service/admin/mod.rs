@@ -9,6 +9,7 @@ pub(crate) mod destinations;
 pub(crate) mod keys;
 pub(crate) mod list_audit;
 pub(crate) mod liveness;
+pub(crate) mod load;
 pub(crate) mod namespaces;
 pub(crate) mod quotas;
 pub(crate) mod remove_client;

@@ -9,6 +9,7 @@
 //! loses the leadership, however old the survey is.
 
 pub(crate) mod budgets;
+pub(crate) mod load;
 pub(crate) mod requests;
 mod survey;
 #[cfg(test)]
@@ -213,6 +214,7 @@ fn limit_names<N, V: Default>(
 struct NamespaceTotals {
     tasks: u64,
     dead_letters: u64,
+    bytes: u64,
 }
 
 fn set_namespace_gauges(node: &Node, survey: &Survey, shards: &[&ShardSurvey], names_max: usize) {
@@ -220,21 +222,28 @@ fn set_namespace_gauges(node: &Node, survey: &Survey, shards: &[&ShardSurvey], n
     for (index, (_, name)) in survey.namespaces.iter().enumerate() {
         let tasks = shards.iter().map(|shard| shard.usage[index].tasks).sum();
         let dead_letters = shards.iter().map(|shard| shard.usage[index].dead_letters).sum();
-        namespaces.push((name.as_str(), NamespaceTotals { tasks, dead_letters }));
+        let usages = shards.iter().map(|shard| shard.usage[index]);
+        let bytes = usages.map(|usage| usage.bytes_without_history() + usage.history_bytes).sum();
+        namespaces.push((name.as_str(), NamespaceTotals { tasks, dead_letters, bytes }));
     }
-    let rank = |totals: &NamespaceTotals| totals.tasks + totals.dead_letters;
+    // Every task and dead letter counts some bytes, so a large backlog also ranks high.
+    let rank = |totals: &NamespaceTotals| totals.bytes;
     let merge = |totals: &mut NamespaceTotals, more: &NamespaceTotals| {
         totals.tasks += more.tasks;
         totals.dead_letters += more.dead_letters;
+        totals.bytes += more.bytes;
     };
     let mut tasks = Vec::new();
     let mut dead_letters = Vec::new();
+    let mut bytes = Vec::new();
     for (name, totals) in limit_names(namespaces, names_max, OTHER, rank, merge) {
         tasks.push((label("namespace", name), to_gauge(totals.tasks)));
         dead_letters.push((label("namespace", name), to_gauge(totals.dead_letters)));
+        bytes.push((label("namespace", name), to_gauge(totals.bytes)));
     }
     node.metrics.namespace_tasks.replace(tasks);
     node.metrics.namespace_dead_letters.replace(dead_letters);
+    node.metrics.namespace_stored_bytes.replace(bytes);
 }
 
 #[derive(Default)]

@@ -2,6 +2,7 @@
 //! and the node's own requests do not pass through here, so each request counts once.
 
 use boomerang_base::metrics::Metrics;
+use boomerang_core::NamespaceId;
 use boomerang_wire::operations::{OPERATIONS, Operation, operation, wait_ms};
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::boomerang_envelope::Payload;
@@ -37,17 +38,23 @@ pub(crate) struct RequestTimer {
     started: Option<Instant>,
     /// The number of tasks that the request creates.
     new_tasks: usize,
+    namespace: NamespaceId,
 }
 
 impl RequestTimer {
-    pub fn start(request: &Payload) -> Self {
+    pub fn start(request: &Payload, namespace: NamespaceId) -> Self {
         let started = if wait_ms(request) == 0 { Some(Instant::now()) } else { None };
         let new_tasks = match request {
             Payload::RegistrationRequest(_) => 1,
             Payload::CreateTasksRequest(batch) => batch.tasks.len(),
             _ => 0,
         };
-        Self { operation: operation(request).map(|operation| operation.index), started, new_tasks }
+        Self {
+            operation: operation(request).map(|operation| operation.index),
+            started,
+            new_tasks,
+            namespace,
+        }
     }
 
     pub fn is_long_poll(&self) -> bool {
@@ -62,9 +69,13 @@ impl RequestTimer {
             }
             Err(problem) => Some(problem.code),
         };
+        let mut is_rejected = !matches!(code, None | Some(Code::NotFound | Code::NotLeader));
         if self.new_tasks > 0 {
-            metrics.tasks_rejected.inc_by(count_rejected(self.new_tasks, code, response) as u64);
+            let rejected = count_rejected(self.new_tasks, code, response);
+            metrics.tasks_rejected.inc_by(rejected as u64);
+            is_rejected |= rejected > 0;
         }
+        metrics.events.count_request(self.namespace, is_rejected);
         // The index among the labels from `define`, where "ok" comes first.
         let code = code.map_or(0, |code| code as usize + 1);
         metrics.requests.count(operation, code, self.started.map(|started| started.elapsed()));

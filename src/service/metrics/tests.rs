@@ -189,6 +189,33 @@ async fn tenant(fixture: &TestNode, name: &str) -> Arc<Session> {
 }
 
 #[tokio::test(start_paused = true)]
+async fn load_is_attributed_to_its_namespace() {
+    let fixture = TestNode::start().await.with_all_shards().await;
+    let shop = tenant(&fixture, "shop").await;
+    tokio::spawn(fixture.service.monitor_load(100));
+    fixture.set_receiver_behavior(ReceiverBehavior::Reject);
+    let payload = vec![0; 5_000].into();
+    fixture.call(&shop, proto::Task { payload, ..local_task() }).await.unwrap();
+    fixture.call(&shop, proto::Task { delay_ms: 1, ..local_task() }).await.unwrap();
+    fixture.expect_rejection(&shop, proto::Task { delay_ms: u64::MAX, ..local_task() }).await;
+    sleep(3 * SECOND).await;
+
+    let page = Page::scrape(&fixture, 100).await;
+    let of_shop = |name: &str| page.get(&format!(r#"namespace_{name}{{namespace="shop"}}"#));
+    assert_eq!([of_shop("requests_total"), of_shop("rejections_total")], [Some(3.0), Some(1.0)]);
+    assert!(of_shop("deliveries_total") >= Some(1.0), "{}", page.0);
+    assert_eq!(of_shop("failures_total"), of_shop("deliveries_total"));
+    assert!(of_shop("stored_bytes") > Some(5_000.0), "{}", page.0);
+    page.assert(r#"namespace_deliveries_total{namespace="default"}"#, Some(0.0));
+
+    let load = crate::admin::load::of_cluster(&fixture.service).await.unwrap();
+    let busiest = &load.namespaces[0];
+    assert_eq!((busiest.namespace.as_str(), load.is_complete), ("shop", true));
+    assert_eq!(Some(busiest.stored_bytes as f64), of_shop("stored_bytes"));
+    assert!(busiest.rejections_per_second > 0.0 && busiest.failures_per_second > 0.0, "{load:?}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn namespace_with_many_queues_leaves_names_for_others() {
     let fixture = TestNode::start().await.with_all_shards().await;
     for queue in ["a", "b", "c"] {

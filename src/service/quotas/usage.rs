@@ -26,7 +26,7 @@ const USAGE_TIMEOUT: Duration = Duration::from_millis(500);
 const LIVENESS_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Keeps the peers' responses well below the message size limit.
-const OWNERS_PER_REQUEST: usize = 250;
+pub(crate) const OWNERS_PER_REQUEST: usize = 250;
 
 impl From<UsageRow> for QuotaUsage {
     fn from(row: UsageRow) -> Self {

@@ -18,7 +18,7 @@ use crate::common::node::{
 use crate::common::{TIMEOUT, eventually};
 
 /// Components that run on every node.
-const ALWAYS: [&str; 29] = [
+const ALWAYS: [&str; 30] = [
     "replica repair",
     "last run recorder",
     "dispatcher",
@@ -46,6 +46,7 @@ const ALWAYS: [&str; 29] = [
     "node liveness",
     "disk monitor",
     "budget monitor",
+    "load monitor",
     "quota monitor",
     "scrub",
 ];

@@ -339,6 +339,57 @@ impl Rebalance {
     }
 }
 
+/// What each namespace asks of the cluster, and what it stores.
+#[derive(Debug, Clone, Default, Serialize, ToSchema)]
+pub struct ClusterLoad {
+    /// Those with the most requests and deliveries come first.
+    pub namespaces: Vec<NamespaceLoad>,
+    /// False if a node or a shard did not respond, so that the figures may be too low.
+    pub is_complete: bool,
+}
+
+impl From<proto::ClusterLoad> for ClusterLoad {
+    fn from(message: proto::ClusterLoad) -> Self {
+        Self {
+            namespaces: message.namespaces.into_iter().map(NamespaceLoad::from).collect(),
+            is_complete: message.is_complete,
+        }
+    }
+}
+
+/// The rates are averages over about ten seconds. Each node reports those of its 50 busiest
+/// namespaces.
+#[derive(Debug, Clone, Default, Serialize, ToSchema)]
+pub struct NamespaceLoad {
+    pub namespace: String,
+    /// A batch counts as one request.
+    pub requests_per_second: f64,
+    /// The requests that ended with an error other than `not_found` or `not_leader`.
+    pub rejections_per_second: f64,
+    /// Attempts of tasks and jobs that started.
+    pub deliveries_per_second: f64,
+    /// Attempts that failed.
+    pub failures_per_second: f64,
+    /// Pending tasks and unfinished jobs.
+    pub tasks: u64,
+    /// The size of its data as the byte quota counts it, for one replica and before compression.
+    pub stored_bytes: u64,
+}
+
+impl From<proto::NamespaceLoad> for NamespaceLoad {
+    fn from(message: proto::NamespaceLoad) -> Self {
+        Self {
+            namespace: message.namespace,
+            requests_per_second: message.requests_per_second,
+            rejections_per_second: message.rejections_per_second,
+            deliveries_per_second: message.deliveries_per_second,
+            failures_per_second: message.failures_per_second,
+            tasks: message.tasks,
+            stored_bytes: message.stored_bytes,
+        }
+    }
+}
+
 /// How evenly the slots are spread over the shards.
 #[derive(Debug, Clone, Default, Serialize, ToSchema)]
 pub struct RebalanceStatus {

@@ -415,6 +415,24 @@ pub struct NodeStatus {
     /// IDs of the peers that respond to the node's lease requests, but not to its probes.
     #[prost(uint64, repeated, tag = "64")]
     pub blocked_peers: ::prost::alloc::vec::Vec<u64>,
+    /// For the node's busiest namespaces.
+    #[prost(message, repeated, tag = "65")]
+    pub namespace_rates: ::prost::alloc::vec::Vec<NamespaceRates>,
+}
+/// One node's part of the rates in `boomerang.NamespaceLoad`.
+#[allow(clippy::all)]
+#[derive(Clone, Copy, PartialEq, ::prost::Message)]
+pub struct NamespaceRates {
+    #[prost(uint32, tag = "1")]
+    pub namespace: u32,
+    #[prost(double, tag = "2")]
+    pub requests: f64,
+    #[prost(double, tag = "3")]
+    pub rejections: f64,
+    #[prost(double, tag = "4")]
+    pub deliveries: f64,
+    #[prost(double, tag = "5")]
+    pub failures: f64,
 }
 /// A budget has recently rejected a namespace's work, or has kept it waiting.
 #[allow(clippy::all)]

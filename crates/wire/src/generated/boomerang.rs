@@ -4800,7 +4800,7 @@ pub struct ClusterRequest {
     /// The operation to perform.
     #[prost(
         oneof = "cluster_request::Action",
-        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 50, 51, 30, 31, 32, 33, 34, 35"
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 50, 51, 30, 31, 32, 33, 34, 35, 36"
     )]
     pub action: ::core::option::Option<cluster_request::Action>,
 }
@@ -4850,7 +4850,50 @@ pub mod cluster_request {
         RebalanceStatus(super::RebalanceStatusRequest),
         #[prost(message, tag = "35")]
         CancelRebalance(super::CancelRebalance),
+        #[prost(message, tag = "36")]
+        Load(super::ClusterLoadRequest),
     }
+}
+/// Returns what each namespace asks of the cluster, and what it stores.
+#[allow(clippy::all)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ClusterLoadRequest {}
+/// The result of a `ClusterLoadRequest`.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ClusterLoad {
+    /// Those with the most requests and deliveries come first.
+    #[prost(message, repeated, tag = "1")]
+    pub namespaces: ::prost::alloc::vec::Vec<NamespaceLoad>,
+    /// False if a node or a shard did not respond, so that the figures may be too low.
+    #[prost(bool, tag = "2")]
+    pub is_complete: bool,
+}
+/// The rates are averages over about ten seconds. Each node reports those of its 50 busiest
+/// namespaces.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct NamespaceLoad {
+    #[prost(string, tag = "1")]
+    pub namespace: ::prost::alloc::string::String,
+    /// A batch counts as one request.
+    #[prost(double, tag = "2")]
+    pub requests_per_second: f64,
+    /// The requests that ended with an error other than `not_found` or `not_leader`.
+    #[prost(double, tag = "3")]
+    pub rejections_per_second: f64,
+    /// Attempts of tasks and jobs that started.
+    #[prost(double, tag = "4")]
+    pub deliveries_per_second: f64,
+    /// Attempts that failed.
+    #[prost(double, tag = "5")]
+    pub failures_per_second: f64,
+    /// Pending tasks and unfinished jobs.
+    #[prost(uint64, tag = "6")]
+    pub tasks: u64,
+    /// The size of its data as the byte quota counts it, for one replica and before compression.
+    #[prost(uint64, tag = "7")]
+    pub stored_bytes: u64,
 }
 /// Checks whether every shard that has a voter on a node would keep a quorum of healthy, caught-up
 /// voters without that node.
@@ -5376,7 +5419,7 @@ pub struct ClusterResponse {
     /// `transfer_leaders`.
     #[prost(
         oneof = "cluster_response::Body",
-        tags = "3, 4, 5, 6, 7, 50, 51, 30, 31, 32, 33"
+        tags = "3, 4, 5, 6, 7, 50, 51, 30, 31, 32, 33, 34"
     )]
     pub body: ::core::option::Option<cluster_response::Body>,
 }
@@ -5409,6 +5452,8 @@ pub mod cluster_response {
         SkippedEntry(super::SkippedEntry),
         #[prost(message, tag = "33")]
         RebalanceStatus(super::RebalanceStatus),
+        #[prost(message, tag = "34")]
+        Load(super::ClusterLoad),
     }
 }
 /// The cluster's nodes, as seen by the responding node.

@@ -121,6 +121,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = endpoints![
     move_replica,
     verify_group,
     rebalance_cluster,
+    get_load,
     get_rebalance,
     cancel_rebalance,
     get_activity,
@@ -2245,6 +2246,24 @@ async fn rebalance_cluster(
     let request = proto::ClusterRequest { action };
     caller.call(request).await?;
     Ok(StatusCode::NO_CONTENT)
+}
+
+/// Get the load of each namespace
+#[endpoint(
+    get, path = "/v1/cluster/load", tag = "cluster",
+    responses((status = 200, description = "The namespaces, busiest first", body = ClusterLoad))
+)]
+async fn get_load(caller: HttpCaller) -> Result<Response, Failure> {
+    let request = proto::ClusterLoadRequest::default();
+    let action = Some(proto::cluster_request::Action::Load(request));
+    let request = proto::ClusterRequest { action };
+    let response = caller.call(request).await?;
+    let response = match response.body {
+        Some(proto::cluster_response::Body::Load(part)) => Some(part),
+        _ => None,
+    }
+    .ok_or_else(Failure::incomplete)?;
+    Ok(json_response(StatusCode::OK, &ClusterLoad::from(response)))
 }
 
 /// Get the progress of a rebalance

@@ -9,6 +9,7 @@ import { QueryView } from "../../ui/QueryView";
 import { EmptyState, Page } from "../../ui/Page";
 import { Table } from "../../ui/Table";
 import { DialogButton } from "../../ui/buttons";
+import { LoadTable } from "./LoadTable";
 import { NodeTable } from "./NodeTable";
 import { RebalanceNotice } from "./RebalanceNotice";
 import { VerifyDialog } from "./VerifyDialog";
@@ -43,6 +44,7 @@ export function ClusterPage() {
     >
       <RebalanceNotice />
       <NodeTable manageable={manageable} />
+      <LoadTable />
       <Filters
         filters={[
           { name: "state", label: t.state, options: ["ok", "moving", "under_replicated", "no_leader", "stopped"] },
