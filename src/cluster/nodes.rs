@@ -199,7 +199,6 @@ pub fn local_status(cluster: &Cluster, clock: &dyn Clock) -> peer::NodeStatus {
         groups: cluster.groups().all().iter().map(|group| group_status(cluster, group)).collect(),
         dir_id: bootstrap_info.dir_id,
         initial_nodes: bootstrap_info.initial_dir_ids.into_iter().map(initial_node).collect(),
-        sealing_keys: cluster.sealing_keys(),
         destinations_relayed: cluster.destinations_relayed().load(Ordering::Relaxed),
         budget_shortages: cluster.budget_shortages(),
         namespace_rates: cluster.namespace_rates(),
@@ -224,6 +223,10 @@ pub fn local_status(cluster: &Cluster, clock: &dyn Clock) -> peer::NodeStatus {
         corruption: cluster.groups().latent_corruption().unwrap_or_default().to_owned(),
         ..Default::default()
     };
+    if let Some(keyring) = cluster.keyring() {
+        status.sealing_keys = keyring.fingerprints().iter().map(ToString::to_string).collect();
+        (status.data_keys, status.active_data_key) = keyring.data_keys();
+    }
     if let Some(local_node) = local_node {
         status.peer = local_node.peer;
         status.tcp = local_node.tcp;

@@ -16,6 +16,7 @@ use boomerang_dispatch::LeaderState;
 use boomerang_raft::identity::{ClusterId, PeerChannel};
 use boomerang_raft::link::LinkFault;
 use boomerang_raft::{Groups, PeerNetwork, ReplicaId};
+use boomerang_schema::sealing::Keyring;
 use boomerang_wire::peer::{BudgetShortage, NamespaceRates};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
@@ -89,8 +90,7 @@ struct ClusterInner {
     status_updates: watch::Sender<u64>,
     poll_trigger: Notify,
     bootstrap_info: RwLock<BootstrapInfo>,
-    /// Names of the operator's encryption keys that this node can use to decrypt webhook secrets.
-    sealing_keys: OnceLock<Vec<String>>,
+    keyring: OnceLock<Arc<Keyring>>,
     destinations_relayed: AtomicU32,
     budget_shortages: RwLock<Vec<BudgetShortage>>,
     namespace_rates: RwLock<Vec<NamespaceRates>>,
@@ -136,7 +136,7 @@ impl Cluster {
             status_updates: watch::Sender::new(0),
             poll_trigger: Notify::new(),
             bootstrap_info: RwLock::default(),
-            sealing_keys: OnceLock::new(),
+            keyring: OnceLock::new(),
             destinations_relayed: AtomicU32::new(0),
             budget_shortages: RwLock::default(),
             namespace_rates: RwLock::default(),
@@ -422,15 +422,14 @@ impl Cluster {
             && self.inner.network.callers().awaited_peer().is_none()
     }
 
-    /// The names of this node's encryption keys, as reported to peers.
-    pub fn sealing_keys(&self) -> Vec<String> {
-        self.inner.sealing_keys.get().cloned().unwrap_or_default()
+    /// The keys for webhook secrets, which the node's status describes.
+    pub(crate) fn keyring(&self) -> Option<&Keyring> {
+        self.inner.keyring.get().map(Arc::as_ref)
     }
 
-    /// Sets the names of this node's encryption keys. Called once at startup. Later calls have no
-    /// effect.
-    pub fn set_sealing_keys(&self, names: Vec<String>) {
-        let _ = self.inner.sealing_keys.set(names);
+    /// Called once at startup. Later calls have no effect.
+    pub fn set_keyring(&self, keyring: Arc<Keyring>) {
+        let _ = self.inner.keyring.set(keyring);
     }
 
     /// Counts the callback destinations that this node reaches only through another node.

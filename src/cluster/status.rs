@@ -84,7 +84,7 @@ impl NodeProblem {
 }
 
 /// The status of the node's replica of `group`. A node reports its groups in ascending order.
-pub(crate) fn find_group(status: &NodeStatus, group: GroupId) -> Option<&GroupStatus> {
+pub fn find_group(status: &NodeStatus, group: GroupId) -> Option<&GroupStatus> {
     let position = status.groups.binary_search_by_key(&u32::from(group.0), |found| found.group);
     status.groups.get(position.ok()?)
 }

@@ -362,8 +362,7 @@ impl Host {
         if is_clock_trusted {
             last_run::check_clock_against_store(&storage.store, &core.groups, clock.now_ms())?;
         }
-        let fingerprints = settings.keyring.fingerprints();
-        core.cluster.set_sealing_keys(fingerprints.iter().map(ToString::to_string).collect());
+        core.cluster.set_keyring(settings.keyring.clone());
         Ok(core)
     }
 

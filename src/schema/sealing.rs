@@ -1,23 +1,26 @@
 //! Encrypts ("seals") webhook secrets, header values and the credentials in URLs at rest, using
-//! envelope encryption with two keys:
+//! envelope encryption with two kinds of keys:
 //!
-//! - The *operator key* is in a file on every node. It encrypts ("wraps") the cluster key.
-//! - The *cluster key* is stored in the system shard, only in wrapped form. It seals each secret
-//!   before the secret reaches the Raft log or a policy row.
+//! - The *operator key* is in a file on every node. It encrypts ("wraps") the data keys.
+//! - The *data keys* are stored in the system shard, only in wrapped form. The active one seals each
+//!   secret before the secret reaches the Raft log or a row.
 //!
-//! Rotating the operator key rewraps only the cluster key; no secret is rewritten. Encryption is
-//! deterministic, so tasks with equal settings still share one policy row.
+//! A new operator key adds a data key, which becomes active once every node has loaded it. Earlier
+//! data keys are kept, so a secret can be opened whether or not it has been sealed again.
+//!
+//! A secret's nonce is a hash of its plaintext, keyed with the first data key. Equal settings thus
+//! have one policy ID, and a repeated request one hash, even across a rotation. A secret's length
+//! does not change either, so [`replace_sealed`] works on encoded rows of any kind.
 //!
 //! Without an operator key, secrets are stored in plaintext. This module performs no I/O: the
-//! caller reads the wrapped key from the system shard and passes it to
-//! [`Keyring::load_cluster_key`].
+//! caller reads the wrapped keys from the system shard and passes them to [`Keyring::load`].
 
 use std::borrow::Cow;
 use std::fmt;
 
 use boomerang_core::locks::RwLock;
 use boomerang_core::{Callback, Secret, UrlParts};
-use data_encoding::{BASE64, HEXLOWER, HEXLOWER_PERMISSIVE};
+use data_encoding::{BASE64URL_NOPAD, HEXLOWER, HEXLOWER_PERMISSIVE};
 use hmac::{Hmac, KeyInit, Mac};
 use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use serde::{Deserialize, Serialize};
@@ -26,6 +29,9 @@ use sha2::{Digest, Sha256};
 use crate::redacted::Redacted;
 
 const KEY_BYTES: usize = 32;
+/// Follows a ciphertext, so that it can be found in an encoded row.
+const END_MARK: char = '.';
+const _: () = assert!(Secret::NONCE_CHARS * 6 == NONCE_LEN * 8);
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SealingError {
@@ -55,12 +61,18 @@ impl fmt::Display for KeyFingerprint {
     }
 }
 
-/// The encrypted cluster key, as stored in the system shard.
+/// The encrypted data keys, as stored in the system shard.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct WrappedKey {
-    /// The operator key that decrypts it.
+pub struct WrappedKeys {
+    /// The operator key that decrypts them.
     pub wrapped_by: KeyFingerprint,
+    /// The operator keys that have wrapped earlier versions.
+    pub retired: Vec<KeyFingerprint>,
+    /// The keys, oldest first.
     sealed: Redacted<Vec<u8>>,
+    pub count: u32,
+    /// The number of the key that seals secrets, counted from 1.
+    pub active: u32,
 }
 
 #[derive(Clone)]
@@ -78,10 +90,11 @@ impl Key {
         )
     }
 
-    /// Encrypts `text`. The nonce is derived from the plaintext, so only identical plaintexts share
-    /// a nonce.
-    fn seal(&self, text: &[u8]) -> Vec<u8> {
-        let mut mac = Hmac::<Sha256>::new_from_slice(&self.0).expect("HMAC accepts any key length");
+    /// Encrypts `text`. The nonce is derived from the plaintext and `nonce_key`, so only identical
+    /// plaintexts share a nonce.
+    fn seal(&self, nonce_key: &Self, text: &[u8]) -> Vec<u8> {
+        let mut mac =
+            Hmac::<Sha256>::new_from_slice(&nonce_key.0).expect("HMAC accepts any key length");
         mac.update(text);
         let nonce: [u8; NONCE_LEN] =
             mac.finalize().into_bytes()[..NONCE_LEN].try_into().expect("slice has nonce length");
@@ -102,13 +115,75 @@ impl Key {
     }
 }
 
-/// The operator keys and, once loaded, the cluster key.
+#[derive(Default)]
+struct DataKeys {
+    /// Oldest first.
+    all: Vec<Key>,
+    /// See [`WrappedKeys::active`].
+    active: usize,
+}
+
+impl DataKeys {
+    /// `None` if the cluster has no key.
+    fn seal(&self, plain: &str) -> Option<Secret> {
+        let sealed = self.all[..self.active].last()?.seal(&self.all[0], plain.as_bytes());
+        Some(Secret::from_sealed(&format!("{}{END_MARK}", BASE64URL_NOPAD.encode(&sealed))))
+    }
+
+    /// Takes a text with the prefix of sealed secrets. Returns its key's number and the plaintext.
+    fn open(&self, sealed: &str) -> Option<(usize, String)> {
+        let encoded = sealed.strip_prefix(Secret::SEALED_PREFIX)?.strip_suffix(END_MARK)?;
+        let sealed = BASE64URL_NOPAD.decode(encoded.as_bytes()).ok()?;
+        let mut keys = self.all.iter().enumerate().rev();
+        let (index, plain) = keys.find_map(|(index, key)| Some((index, key.open(&sealed)?)))?;
+        Some((index + 1, String::from_utf8(plain).ok()?))
+    }
+
+    /// `None` unless a key that is older than the active one has sealed the text.
+    fn reseal(&self, sealed: &str) -> Option<Secret> {
+        if self.active < 2 {
+            return None;
+        }
+        let (_, plain) = self.open(sealed).filter(|(number, _)| *number < self.active)?;
+        self.seal(&plain)
+    }
+
+    /// Takes a plaintext or a sealed text. `None` if it needs no change.
+    fn seal_or_reseal(&self, text: &str) -> Option<Secret> {
+        if text.starts_with(Secret::SEALED_PREFIX) { self.reseal(text) } else { self.seal(text) }
+    }
+}
+
+/// Calls `replace` for each text in `row` that looks like a sealed secret, and substitutes the results
+/// that have the same length. Returns `None` if nothing was replaced.
+pub fn replace_sealed<T: AsRef<str>>(
+    row: &[u8],
+    mut replace: impl FnMut(&str) -> Option<T>,
+) -> Option<Vec<u8>> {
+    let mut changed = None;
+    for start in memchr::memmem::find_iter(row, Secret::SEALED_PREFIX) {
+        let encoded = start + Secret::SEALED_PREFIX.len();
+        // The next prefix ends the search, so the total work is linear.
+        let is_encoded = |byte: &&u8| byte.is_ascii_alphanumeric() || b"-_".contains(byte);
+        let range = start..encoded + row[encoded..].iter().take_while(is_encoded).count() + 1;
+        if let Some(old) = row.get(range.clone()).and_then(|old| str::from_utf8(old).ok())
+            && old.ends_with(END_MARK)
+            && let Some(new) = replace(old).filter(|new| new.as_ref().len() == old.len())
+        {
+            changed.get_or_insert_with(|| row.to_vec())[range]
+                .copy_from_slice(new.as_ref().as_bytes());
+        }
+    }
+    changed
+}
+
+/// The operator keys and, once loaded, the data keys.
 #[derive(Default)]
 pub struct Keyring {
     /// The operator keys, newest first. The first is used for wrapping. The others can still unwrap
-    /// a cluster key that was wrapped before a rotation.
+    /// data keys that were wrapped before a rotation.
     operator_keys: Vec<Key>,
-    cluster_key: RwLock<Option<Key>>,
+    data_keys: RwLock<DataKeys>,
 }
 
 impl fmt::Debug for Keyring {
@@ -134,7 +209,7 @@ impl Keyring {
         if operator_keys.is_empty() {
             Err(SealingError::NoKey)
         } else {
-            Ok(Self { operator_keys, cluster_key: RwLock::default() })
+            Ok(Self { operator_keys, data_keys: RwLock::default() })
         }
     }
 
@@ -143,29 +218,37 @@ impl Keyring {
         self.operator_keys.iter().map(Key::fingerprint).collect()
     }
 
-    /// Unwraps the cluster key stored in the system shard, and uses it from now on.
-    pub fn load_cluster_key(&self, wrapped: &WrappedKey) -> Result<(), SealingError> {
+    fn unwrap_keys(&self, wrapped: &WrappedKeys) -> Result<Vec<u8>, SealingError> {
         let operator_key = self
             .operator_keys
             .iter()
             .find(|key| key.fingerprint() == wrapped.wrapped_by)
             .ok_or(SealingError::Missing(wrapped.wrapped_by))?;
-        let key = operator_key
-            .open(&wrapped.sealed.0)
-            .and_then(|bytes| bytes.try_into().ok())
-            .ok_or(SealingError::Corrupt)?;
-        *self.cluster_key.write() = Some(Key(key));
+        operator_key.open(&wrapped.sealed.0).ok_or(SealingError::Corrupt)
+    }
+
+    /// Unwraps the data keys stored in the system shard, and uses them from now on.
+    pub fn load(&self, wrapped: &WrappedKeys) -> Result<(), SealingError> {
+        let bytes = self.unwrap_keys(wrapped)?;
+        let all = Vec::from_iter(bytes.as_chunks::<KEY_BYTES>().0.iter().copied().map(Key));
+        let active = all.len().min(wrapped.active as usize);
+        *self.data_keys.write() = DataKeys { all, active };
         Ok(())
     }
 
-    /// Returns the wrapped key that should replace `stored` in the system shard, or `None` if no
-    /// change is needed. The cluster key is wrapped with the newest operator key. If no cluster key
-    /// is stored yet, `random` generates one.
-    pub fn rewrap(
+    /// How many data keys are loaded, and the number of the active one.
+    pub fn data_keys(&self) -> (u32, u32) {
+        let keys = self.data_keys.read();
+        (keys.all.len() as u32, keys.active as u32)
+    }
+
+    /// Unless the newest operator key has wrapped `stored`, returns its replacement, which has one
+    /// more data key from `random`. Only a cluster's first data key is active at once.
+    pub fn rotate(
         &self,
-        stored: Option<&WrappedKey>,
+        stored: Option<&WrappedKeys>,
         random: impl FnOnce() -> [u8; KEY_BYTES],
-    ) -> Result<Option<WrappedKey>, SealingError> {
+    ) -> Result<Option<WrappedKeys>, SealingError> {
         let Some(newest) = self
             .operator_keys
             .first()
@@ -173,28 +256,26 @@ impl Keyring {
         else {
             return Ok(None);
         };
-        let key = match stored {
-            Some(stored) => {
-                self.load_cluster_key(stored)?;
-                self.cluster_key.read().clone().expect("cluster key was just loaded").0
-            }
-            None => random(),
-        };
-        Ok(Some(WrappedKey {
+        let mut keys =
+            stored.map(|stored| self.unwrap_keys(stored)).transpose()?.unwrap_or_default();
+        keys.extend(random());
+        Ok(Some(WrappedKeys {
             wrapped_by: newest.fingerprint(),
-            sealed: Redacted(newest.seal(&key)),
+            retired: stored.map_or_else(Vec::new, |stored| {
+                [&stored.retired[..], &[stored.wrapped_by]].concat()
+            }),
+            sealed: Redacted(newest.seal(newest, &keys)),
+            count: (keys.len() / KEY_BYTES) as u32,
+            active: stored.map_or(1, |stored| stored.active),
         }))
     }
 
-    /// Encrypts the callback's secrets, header values and credentials for storage, unless they are
-    /// already sealed. Does nothing if the cluster has no key.
+    /// Encrypts the callback's secrets, header values and credentials with the active key, unless
+    /// they already are. Does nothing if the cluster has no key.
     pub fn seal(&self, mut callback: Callback) -> Callback {
         for secret in callback.options.credentials_mut() {
-            if secret.sealed_text().is_none()
-                && let Some(key) = &*self.cluster_key.read()
-            {
-                *secret =
-                    Secret::from_sealed(&BASE64.encode(&key.seal(secret.expose().as_bytes())));
+            if let Some(sealed) = self.data_keys.read().seal_or_reseal(secret.expose()) {
+                *secret = sealed;
             }
         }
         if let Some(url) = callback.http_url_mut() {
@@ -207,37 +288,38 @@ impl Keyring {
     pub fn seal_url(&self, url: &mut String) {
         let parts = UrlParts::new(url);
         if let Some(credentials) = parts.credentials
-            && parts.sealed_credentials().is_none()
-            && let Some(key) = &*self.cluster_key.read()
+            && let Some(sealed) = self.data_keys.read().seal_or_reseal(credentials)
         {
-            // A `/` would end the credentials.
-            let sealed = BASE64.encode(&key.seal(credentials.as_bytes())).replace('/', "_");
-            *url = parts.with_credentials(Secret::from_sealed(&sealed).expose());
+            *url = parts.with_credentials(sealed.expose());
         }
+    }
+
+    /// If an earlier data key has sealed `text`, seals it with the active one.
+    pub fn reseal(&self, text: &str) -> Option<String> {
+        self.data_keys.read().reseal(text).map(|sealed| sealed.expose().to_owned())
     }
 
     /// Reverses [`Self::seal_url`].
     pub fn open_url<'a>(&self, url: &'a str) -> Result<Cow<'a, str>, SealingError> {
         let parts = UrlParts::new(url);
         let Some(sealed) = parts.sealed_credentials() else { return Ok(url.into()) };
-        let credentials = self.open(&Secret::from_plaintext(sealed.replace('_', "/")))?;
-        Ok(parts.with_credentials(credentials.expose()).into())
+        let (_, credentials) = self.data_keys.read().open(sealed).ok_or(SealingError::Corrupt)?;
+        Ok(parts.with_credentials(&credentials).into())
     }
 
     /// Decrypts a secret for use in a request. Returns a plaintext secret unchanged.
     pub fn open(&self, secret: &Secret) -> Result<Secret, SealingError> {
-        let Some(sealed) = secret.sealed_text() else { return Ok(secret.clone()) };
-        let key = self.cluster_key.read().clone().ok_or(SealingError::Corrupt)?;
-        let bytes = BASE64.decode(sealed.as_bytes()).ok().and_then(|sealed| key.open(&sealed));
-        let text =
-            bytes.and_then(|bytes| String::from_utf8(bytes).ok()).ok_or(SealingError::Corrupt)?;
+        if secret.sealed_text().is_none() {
+            return Ok(secret.clone());
+        }
+        let (_, text) = self.data_keys.read().open(secret.expose()).ok_or(SealingError::Corrupt)?;
         Ok(Secret::from_plaintext(text))
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use boomerang_core::{CallbackOptions, HttpHeaders, Protocol};
+    use boomerang_core::{CallbackOptions, HttpHeaders, Policy, Protocol};
 
     use super::*;
 
@@ -257,19 +339,19 @@ mod tests {
         callback.options.secret.as_ref().unwrap()
     }
 
-    /// Returns a keyring with a loaded cluster key, and that key in wrapped form.
-    fn initialized_keyring(text: &str) -> (Keyring, WrappedKey) {
+    /// Returns a keyring with a loaded data key, and that key in wrapped form.
+    fn initialized_keyring(text: &str) -> (Keyring, WrappedKeys) {
         let keyring = Keyring::parse(text).unwrap();
         let wrapped =
-            keyring.rewrap(None, || [9; KEY_BYTES]).unwrap().expect("a key should be created");
-        keyring.load_cluster_key(&wrapped).unwrap();
+            keyring.rotate(None, || [9; KEY_BYTES]).unwrap().expect("a key should be created");
+        keyring.load(&wrapped).unwrap();
         (keyring, wrapped)
     }
 
     #[test]
     fn sealed_url_credentials_round_trip() {
         let (keyring, _) = initialized_keyring(&key('a'));
-        // This is nearly the longest URL, and its ciphertext is certain to contain `/`.
+        // This is nearly the longest URL.
         let url = format!("https://me:{}@shop/a@b", "swordfish".repeat(225));
         let sealed = keyring.seal(Callback::from_url(&url).unwrap().unwrap());
         let stored = sealed.endpoint.as_str();
@@ -297,8 +379,8 @@ mod tests {
         assert_ne!(keyring.seal(signed_with("another")), sealed);
         assert_eq!(keyring.seal(sealed.clone()), sealed, "sealing should be idempotent");
         let (other_keyring, _) = initialized_keyring(&key('2'));
-        let other_key = other_keyring.rewrap(None, || [8; KEY_BYTES]).unwrap().unwrap();
-        other_keyring.load_cluster_key(&other_key).unwrap();
+        let other_key = other_keyring.rotate(None, || [8; KEY_BYTES]).unwrap().unwrap();
+        other_keyring.load(&other_key).unwrap();
         assert_eq!(
             other_keyring.open(secret_of(&sealed)),
             Err(SealingError::Corrupt),
@@ -315,9 +397,7 @@ mod tests {
         let mut plain = Callback::new(boomerang_core::Protocol::Nats, "nats://h/s").unwrap();
         plain.options.broker = Some(Box::new(options));
         let keyring = Keyring::parse(&key('1')).unwrap();
-        keyring
-            .load_cluster_key(&keyring.rewrap(None, || [7; KEY_BYTES]).unwrap().unwrap())
-            .unwrap();
+        keyring.load(&keyring.rotate(None, || [7; KEY_BYTES]).unwrap().unwrap()).unwrap();
         let sealed = keyring.seal(plain).options.broker.unwrap();
         assert_eq!(
             sealed.secrets().filter(|(_, secret)| secret.sealed_text().is_some()).count(),
@@ -348,31 +428,51 @@ mod tests {
         let plain = signed_with("swordfish");
         assert_eq!(keyring.seal(plain.clone()), plain);
         assert_eq!(keyring.open(secret_of(&plain)).unwrap(), *secret_of(&plain));
-        assert_eq!(keyring.rewrap(None, || [9; KEY_BYTES]), Ok(None));
+        assert_eq!(keyring.rotate(None, || [9; KEY_BYTES]), Ok(None));
     }
 
     #[test]
-    fn key_rotation_keeps_secrets_readable() {
+    fn rotation_locks_out_the_old_keys_and_keeps_policy_ids() {
         let (old_keyring, wrapped) = initialized_keyring(&key('1'));
-        let sealed = old_keyring.seal(signed_with("swordfish"));
+        let mut plain = signed_with("swordfish");
+        *plain.http_url_mut().unwrap() = "http://me:pw@shop/due".into();
+        plain.options.headers = HttpHeaders::new([("authorization", "token")]).unwrap();
+        plain.options.extra_secrets = Box::new([Secret::new("old swordfish").unwrap()]);
+        let policy = |keyring: &Keyring, callback: &Callback| {
+            let mut url = "http://you:pw@shop/dead".to_owned();
+            keyring.seal_url(&mut url);
+            let callback = keyring.seal(callback.clone());
+            Policy { callback, retry: Default::default(), dead_letter: Some(url) }
+        };
+        let old = policy(&old_keyring, &plain);
+
         let both_keys =
             Keyring::parse(&format!("# the new one first\n{}\n\n{}", key('2'), key('1'))).unwrap();
-        let rewrapped = both_keys
-            .rewrap(Some(&wrapped), || unreachable!("the stored key should be reused"))
-            .unwrap()
-            .expect("the cluster key should be rewrapped with the newer key");
-        assert_eq!(
-            both_keys.rewrap(Some(&rewrapped), || unreachable!()),
-            Ok(None),
-            "a second rewrap should change nothing"
-        );
-        let new_keyring = Keyring::parse(&key('2')).unwrap();
-        assert_eq!(
-            new_keyring.load_cluster_key(&wrapped),
-            Err(SealingError::Missing(wrapped.wrapped_by))
-        );
-        new_keyring.load_cluster_key(&rewrapped).unwrap();
-        assert_eq!(new_keyring.open(secret_of(&sealed)).unwrap().expose(), "swordfish");
+        let rotated = both_keys.rotate(Some(&wrapped), || [8; KEY_BYTES]).unwrap().unwrap();
+        assert_eq!(both_keys.rotate(Some(&rotated), || unreachable!()), Ok(None));
+        both_keys.load(&rotated).unwrap();
+        assert_eq!(policy(&both_keys, &plain), old, "the new key should not be active yet");
+
+        let keyring = Keyring::parse(&key('2')).unwrap();
+        assert_eq!(keyring.load(&wrapped), Err(SealingError::Missing(wrapped.wrapped_by)));
+        keyring.load(&WrappedKeys { active: 2, ..rotated }).unwrap();
+        let new = policy(&keyring, &plain);
+        assert_eq!(old_keyring.open(secret_of(&new.callback)), Err(SealingError::Corrupt));
+        for (opener, sealed) in [(&keyring, &old), (&keyring, &new), (&both_keys, &new)] {
+            assert_eq!(opener.open(secret_of(&sealed.callback)).unwrap().expose(), "swordfish");
+        }
+        assert_eq!(policy(&keyring, &old.callback), new);
+        assert_eq!((new.id(), new.shared_id()), (old.id(), old.shared_id()));
+        plain.options.secret = Secret::new("other").ok();
+        assert_ne!(policy(&keyring, &plain).id(), new.id());
+
+        let encode = |policy: &Policy| crate::codec::encode(crate::format::Format::NEWEST, policy);
+        let reseal = |row: &[u8]| replace_sealed(row, |text| keyring.reseal(text));
+        assert_eq!(reseal(&encode(&old)), Some(encode(&new)));
+        assert_eq!(reseal(&encode(&new)), None);
+        for imitation in ["boomerang-sealed:", "boomerang-sealed:.", "boomerang-sealed:AAAA.é"] {
+            assert_eq!(reseal(imitation.as_bytes()), None);
+        }
     }
 
     #[test]

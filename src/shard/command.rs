@@ -14,7 +14,7 @@ use boomerang_schema::rows::{
     ApiKeyRow, Applied, AuditRow, BulkProgress, BulkSpec, NamespaceRetry, Notification, Redacted,
     RequestHash, Schedule,
 };
-use boomerang_schema::sealing::{KeyFingerprint, WrappedKey};
+use boomerang_schema::sealing::{KeyFingerprint, WrappedKeys};
 use boomerang_schema::{StoreError, codec};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -94,7 +94,7 @@ impl Batch {
 ///   Migration        Migration
 ///   SlotMapUpdate    Done, Exists
 /// Retention and history
-///   Prune, Expire, DueIndexProbe, HistoryFull, Feed                             Done
+///   Prune, Expire, DueIndexProbe, HistoryFull, Feed, Reseal                     Done
 /// Leader transfer, verification and recovery
 ///   InFlightAttempts, DigestMarker, FailedEntry, RewindClock, RaiseFence        Done
 ///   PauseDelivery, ResumeDelivery                                               Done, Exists
@@ -169,6 +169,7 @@ pub enum Request {
     BeginRequest(IdempotencyHash),
     /// Stores the response to a `BeginRequest`'s change. `None` if it was not executed after all.
     EndRequest(IdempotencyHash, Option<Bytes>),
+    Reseal(Box<crate::Reseal>),
 }
 
 /// Raises the fencing terms and the dispatch watermark as a restore does, for a shard that may have
@@ -539,7 +540,7 @@ pub enum AdminAction {
     /// Stores the key that encrypts webhook secrets. That key is itself wrapped (encrypted) with an
     /// operator key. This is a compare-and-swap: the fingerprint must identify the operator key
     /// that wraps the currently stored key, or be `None` if no key is stored yet.
-    PutSealing(WrappedKey, Option<KeyFingerprint>),
+    PutSealing(WrappedKeys, Option<KeyFingerprint>),
     /// Switches the cluster to this storage format. Older releases cannot read it.
     Upgrade(Format),
     /// Raises the number of shards to the first value, and starts a rebalance. The second is the

@@ -63,6 +63,7 @@ mod payloads;
 mod plan;
 mod recur;
 mod requests;
+mod reseal;
 mod restore;
 mod retention;
 mod schedule;
@@ -117,6 +118,7 @@ use payloads::PayloadChanges;
 pub use payloads::with_payload;
 pub use plan::{CalendarChange, NewTimetable, Plan, Review, SkipRule, SkippedRange};
 pub use recur::{CHILD_TASKS_MAX, needs_catch_up};
+pub use reseal::Reseal;
 pub use restore::{is_restored_task, may_have_restored_job, restored_rows, resume_if_overdue};
 pub use slots::{
     CopySource, Import, MapPhase, Migration, MigrationPhase, MigrationWatermarks, PhaseOutcome,
@@ -445,6 +447,7 @@ impl Shard<'_, '_> {
             Request::Backfill(backfill) => self.backfill(backfill),
             Request::InFlightAttempts(in_flight) => self.report_in_flight(in_flight),
             Request::Review(review) => self.review(*review),
+            Request::Reseal(reseal) => self.reseal(*reseal),
             Request::FailedEntry(_) => Ok(Reply::Done),
             Request::BeginRequest(id) => self.begin_request(id),
             Request::EndRequest(id, response) => self.end_request(id, response),

@@ -62,6 +62,7 @@ pub(super) async fn run(command: ClusterCommand, context: &Context) -> Result<()
         }
         ClusterCommand::Upgrade { dry_run, lost } => upgrade(&client, dry_run, lost, context).await,
         ClusterCommand::RepairClock { dry_run } => repair_clock(&client, dry_run, context).await,
+        ClusterCommand::RotateSecretsKey => rotate_secrets_key(&client, context).await,
         ClusterCommand::SkipEntry(args) => skip_entry(&client, args, context).await,
         ClusterCommand::Resume(args) => super::resume::run(&client, args, context).await,
         ClusterCommand::Undrain { node } => {
@@ -380,6 +381,67 @@ async fn upgrade(
     context
         .output
         .line(text, || json!({ "from_format": from, "to_format": to, "dry_run": dry_run }))
+}
+
+async fn rotate_secrets_key(client: &Client, context: &Context) -> Result<(), ToolError> {
+    poll_until_done("rotating", async || {
+        let waiting_for = client.secrets_key_status().await?.waiting_for;
+        let detail = format!("waiting for {}", printable(&waiting_for));
+        Ok((!waiting_for.is_empty()).then_some(Remaining { work: None, detail }))
+    })
+    .await?;
+    let status = with_retries(|| client.secrets_key_status()).await?;
+    if status.key.is_empty() {
+        return Err(ToolError::Failed("the nodes have no --secrets-key-file".into()));
+    }
+    if let Some(key) = status.unused_keys.first() {
+        return Err(ToolError::Failed(format!(
+            "key {key} was never used; put it on the first line of --secrets-key-file, or remove it"
+        )));
+    }
+    // `poll_until_done` has replaced the default signal handlers.
+    let rows = tokio::select! {
+        rows = reseal_secrets(client) => rows?,
+        () = interrupted() => return Err(ToolError::Failed("interrupted; repeat the command".into())),
+    };
+    let advice = match status.retired_keys.as_slice() {
+        [] => "the nodes have no other key".to_owned(),
+        keys => format!("you can remove {} from the nodes; older backups need it", keys.join(", ")),
+    };
+    context.output.line(
+        || format!("key {}  {} encrypted again  {advice}", status.key, pluralize(rows, "row")),
+        || json!({ "key": status.key, "rows": rows, "removable_keys": status.retired_keys }),
+    )
+}
+
+/// Returns the number of rewritten rows. A secret can be copied to a row that has already been read,
+/// so this repeats until it finds none under an earlier data key.
+async fn reseal_secrets(client: &Client) -> Result<u64, ToolError> {
+    const PASSES_MAX: u32 = 10;
+    let mut rows = 0;
+    for pass in 1..=PASSES_MAX {
+        let groups = with_retries(|| client.cluster_groups()).await?.groups;
+        let progress = Progress::new(format!("encrypting, pass {pass}"));
+        let rows_before = rows;
+        for (done, group) in (0..).zip(&groups) {
+            let mut cursor = Vec::new();
+            loop {
+                progress.update(done, Some(groups.len() as u64), pluralize(rows, "row"));
+                let resealed = with_retries(|| client.reseal_secrets(group.group, &cursor)).await?;
+                rows += resealed.rows;
+                cursor = resealed.next.into();
+                if cursor.is_empty() {
+                    break;
+                }
+            }
+        }
+        // A rebalance may have moved rows to a new shard meanwhile.
+        let shards_now = with_retries(|| client.cluster_groups()).await?.groups.len();
+        if rows == rows_before && shards_now == groups.len() {
+            return Ok(rows);
+        }
+    }
+    Err(ToolError::Failed("secrets under the old key keep appearing; repeat the command".into()))
 }
 
 async fn repair_clock(client: &Client, dry_run: bool, context: &Context) -> Result<(), ToolError> {
@@ -898,7 +960,10 @@ mod tests {
                         RebalanceStatus { state: state.into(), shards: 3, ..Default::default() };
                     response(Some(Body::RebalanceStatus(status)))
                 }
-                Action::Settings(_) | Action::Load(_) => rejection("unexpected request"),
+                Action::Settings(_)
+                | Action::Load(_)
+                | Action::SecretsKey(_)
+                | Action::Reseal(_) => rejection("unexpected request"),
                 Action::ResumeDelivery(_) | Action::CountOverdue(_) | Action::SkipEntry(_) => {
                     rejection("unexpected request")
                 }

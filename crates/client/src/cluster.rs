@@ -12,8 +12,8 @@ use boomerang_wire::proto::{
     ClusterRequest, ClusterVerifyRequest, CompactNode, CompactionProgress, CountOverdue,
     DeliveryResumed, DrainNode, MoveReplica, OkToStop, OverdueCounts, OverduePosition, RaftGroups,
     Rebalance, RebalanceStatus, RebalanceStatusRequest, RepairClock, ReplicaComparison,
-    ResumeDelivery, SkipEntry, SkippedEntry, StopCheck, TransferLeaders, UpgradeClusterRequest,
-    resume_delivery::Overdue,
+    ResealSecrets, ResumeDelivery, SecretsKeyRequest, SecretsKeyStatus, SecretsResealed, SkipEntry,
+    SkippedEntry, StopCheck, TransferLeaders, UpgradeClusterRequest, resume_delivery::Overdue,
 };
 
 /// Extracts one variant from the body of a cluster response.
@@ -124,6 +124,22 @@ impl Client {
     pub async fn ok_to_stop_zone(&self, zone: &str) -> Result<StopCheck, ClientError> {
         let request = OkToStop { zone: zone.to_owned(), ..Default::default() };
         body!(self.cluster_request(Action::OkToStop(request)).await?, StopCheck)
+    }
+
+    /// Tells how far a rotation of the `--secrets-key-file` key is.
+    pub async fn secrets_key_status(&self) -> Result<SecretsKeyStatus, ClientError> {
+        body!(self.cluster_request(Action::SecretsKey(SecretsKeyRequest {})).await?, SecretsKey)
+    }
+
+    /// Seals the secrets in the next few rows of a Raft group with the newest data key. `cursor` is
+    /// empty, or the previous result's `next`.
+    pub async fn reseal_secrets(
+        &self,
+        group: u32,
+        cursor: &[u8],
+    ) -> Result<SecretsResealed, ClientError> {
+        let request = ResealSecrets { group, cursor: cursor.to_vec().into() };
+        body!(self.cluster_request(Action::Reseal(request)).await?, Resealed)
     }
 
     /// Makes a node transfer its leaderships away until it restarts, or with `undo`, lets it lead

@@ -10,6 +10,7 @@ pub(crate) mod destination;
 pub(crate) mod http;
 pub(crate) mod url;
 
+use std::borrow::Cow;
 use std::fmt::{self, Write as _};
 use std::str::FromStr;
 
@@ -232,7 +233,11 @@ impl Secret {
     }
 
     const BASE64_PREFIX: &str = "whsec_";
-    pub(crate) const SEALED_PREFIX: &str = "boomerang-sealed:";
+    /// Starts the text of a sealed secret.
+    pub const SEALED_PREFIX: &str = "boomerang-sealed:";
+    /// A ciphertext starts with its nonce, which has this many characters. The nonce depends only on
+    /// the plaintext, so it stays the same when the secret is sealed with a new key.
+    pub const NONCE_CHARS: usize = 16;
 
     /// Wraps text that has already been validated, such as a secret that a node has decrypted.
     pub fn from_plaintext(text: String) -> Self {
@@ -247,6 +252,12 @@ impl Secret {
     /// The ciphertext passed to [`Secret::from_sealed`], or `None` for a plaintext secret.
     pub fn sealed_text(&self) -> Option<&str> {
         self.0.strip_prefix(Self::SEALED_PREFIX)
+    }
+
+    /// The part of a secret's text that identifies it, whichever key it is sealed with.
+    fn identity(text: &str) -> &str {
+        let sealed = text.get(..Self::SEALED_PREFIX.len() + Self::NONCE_CHARS);
+        sealed.filter(|start| start.starts_with(Self::SEALED_PREFIX)).unwrap_or(text)
     }
 
     fn base64_key(&self) -> Option<Vec<u8>> {
@@ -712,7 +723,8 @@ impl Policy {
         self
     }
 
-    /// Returns the content hash. Equal policies have equal IDs.
+    /// Returns the content hash. Equal policies have equal IDs, even if their secrets are sealed
+    /// with different keys of one cluster.
     pub fn id(&self) -> PolicyId {
         self.id_with_endpoint(self.callback.endpoint.as_str())
     }
@@ -732,12 +744,12 @@ impl Policy {
             text,
             "{}\0{}\0{}\0{:?}\0{}\0{}\0{}",
             self.callback.protocol,
-            endpoint,
+            url_identity(endpoint),
             retry.attempts_max,
             retry.backoff,
             retry.interval_ms,
             retry.interval_max_ms,
-            self.dead_letter.as_deref().unwrap_or(""),
+            url_identity(self.dead_letter.as_deref().unwrap_or("")),
         );
         hash.update(text.as_bytes());
         hash.update([0, retry.jitter_percent]);
@@ -758,7 +770,7 @@ impl Policy {
         let _ = write!(
             text,
             "\0{}\0{timeout_ms:?}\0{acknowledge}{http2}{follow_redirects}",
-            secret.as_ref().map_or("", Secret::expose)
+            Secret::identity(secret.as_ref().map_or("", Secret::expose))
         );
         hash.update(text.as_bytes());
         // These fields end with a zero byte and those above do not, so no secret can imitate them.
@@ -766,8 +778,12 @@ impl Policy {
         if let Some(method) = method {
             add(["method", method.as_str(), ""]);
         }
-        headers.iter().for_each(|(name, value)| add(["header", name, value.expose()]));
-        extra_secrets.iter().for_each(|secret| add(["secret", secret.expose(), ""]));
+        headers
+            .iter()
+            .for_each(|(name, value)| add(["header", name, Secret::identity(value.expose())]));
+        extra_secrets
+            .iter()
+            .for_each(|secret| add(["secret", Secret::identity(secret.expose()), ""]));
         match destination_user.as_deref() {
             Some(DestinationUser::Administrator) => add(["administrator", "", ""]),
             Some(DestinationUser::Client(client)) => add(["client", client.as_str(), ""]),
@@ -786,6 +802,15 @@ impl Policy {
             let digest = Sha256::digest(name.as_str());
             u16::from_be_bytes([digest[0], digest[1]]).clamp(1, u16::MAX - 1)
         })
+    }
+}
+
+/// Like [`Secret::identity`], for a URL that may have sealed credentials.
+fn url_identity(url: &str) -> Cow<'_, str> {
+    let parts = UrlParts::new(url);
+    match parts.sealed_credentials() {
+        Some(sealed) => parts.with_credentials(Secret::identity(sealed)).into(),
+        None => url.into(),
     }
 }
 

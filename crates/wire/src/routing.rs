@@ -62,8 +62,9 @@ impl Target {
         use proto::cluster_request::Action;
         let (group, access) = match &request.action {
             Some(Action::Rebalance(_) | Action::CancelRebalance(_)) => return Self::SYSTEM_WRITE,
-            Some(Action::RebalanceStatus(_)) => return Self::SYSTEM_READ,
+            Some(Action::RebalanceStatus(_) | Action::SecretsKey(_)) => return Self::SYSTEM_READ,
             Some(Action::RepairClock(repair)) => (repair.group, Access::Write),
+            Some(Action::Reseal(reseal)) => (reseal.group, Access::Write),
             Some(Action::ResumeDelivery(resume)) => (resume.group, Access::Write),
             Some(Action::CountOverdue(count)) => (count.group, Access::Read),
             _ => return Self::Any,

@@ -251,6 +251,8 @@ impl Proposal {
             Proposal::Plain(Request::Purge(_)) => {
                 BYTES_PER_ENTRY_MAX / crate::dead_letters::REMOVED_JOBS_MAX
             }
+            // It rewrites a page of rows, and so gets an entry of its own.
+            Proposal::Plain(Request::Reseal(_)) => BYTES_PER_ENTRY_MAX,
             // The IDs of the child tasks, plus the data needed to create them.
             Proposal::Backfill { timetable, .. } => {
                 CHILD_TASKS_MAX * BACKFILLED_BYTES

@@ -37,7 +37,7 @@ use crate::error::StoreError;
 use crate::format::{Format, TestField};
 use crate::keys::{HISTORY_BUCKET_MS, HistoryId};
 pub use crate::redacted::Redacted;
-use crate::sealing::WrappedKey;
+use crate::sealing::WrappedKeys;
 
 /// Length of the start of a payload that `Debug` prints.
 const PAYLOAD_PREVIEW_BYTES: usize = 32;
@@ -1086,9 +1086,9 @@ pub struct AccessMetaRow {
     /// The key that signs login cookies. It has 32 random bytes, and is set once an administrator
     /// exists.
     pub secret: Redacted<Vec<u8>>,
-    /// The key that encrypts webhook secrets. Set once all nodes have an operator key (see
+    /// The keys that encrypt webhook secrets. Set once all nodes have an operator key (see
     /// [`crate::sealing`]).
-    pub sealing: Option<WrappedKey>,
+    pub sealing: Option<WrappedKeys>,
 }
 
 /// An audit log entry: an action that was performed or rejected.

@@ -37,10 +37,10 @@ use boomerang_wire::proto::{
 };
 use data_encoding::HEXLOWER;
 
-use super::administer;
 use super::repair_clock::repair;
 use super::resume::{count_overdue, resume};
 use super::stopped::skip;
+use super::{administer, sealing_key};
 use crate::Service;
 use crate::audit::{caller_entry, record};
 use crate::auth::sessions::Session;
@@ -101,6 +101,15 @@ async fn handle(
         Some(Action::Groups(_)) => Ok(Some(Body::Groups(groups(service)))),
         Some(Action::Settings(_)) => Ok(Some(Body::Settings(settings(service)))),
         Some(Action::Load(_)) => Ok(Some(Body::Load(super::load::of_cluster(service).await?))),
+        Some(Action::SecretsKey(_)) => {
+            Ok(Some(Body::SecretsKey(sealing_key::status(&service.node)?)))
+        }
+        Some(Action::Reseal(params)) => {
+            let group = parse_group(&service.node, params.group)?;
+            let resealed =
+                sealing_key::reseal(&service.node, session, group, params.cursor).await?;
+            Ok(Some(Body::Resealed(resealed)))
+        }
         Some(Action::Verify(params)) => {
             let group = parse_group(&service.node, params.group)?;
             let from = HEXLOWER.decode(params.cursor.as_bytes()).map_err(|_| {

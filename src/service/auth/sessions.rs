@@ -481,7 +481,7 @@ impl SessionRevoker {
     fn load_sealing_key(&self) {
         let meta = Key::access_meta().read(&self.store).ok().flatten();
         if let Some(key) = meta.and_then(|meta| meta.sealing)
-            && let Err(error) = self.keyring.load_cluster_key(&key)
+            && let Err(error) = self.keyring.load(&key)
         {
             tracing::error!(%error, "cannot load the webhook secret encryption key, signed callbacks will fail on this node");
         }

@@ -14,8 +14,9 @@ const DECODED_FACTOR: usize = 8;
 
 /// Identifies a workflow version by its namespace and the serial number of the change that stored
 /// it. Unlike a version number, a serial number is not reused after a deletion. The compiled
-/// definition also contains the retry defaults.
-type CacheKey = (NamespaceId, u64, RetryDefaults);
+/// definition also contains the retry defaults, and a secret that is sealed with the data key of
+/// this number.
+type CacheKey = (NamespaceId, u64, RetryDefaults, u32);
 
 pub(crate) struct DefinitionCache {
     bytes_max: usize,
@@ -94,7 +95,10 @@ mod tests {
             definition.head.bytes = bytes / DECODED_FACTOR;
             let compile = async { Ok::<_, ()>(definition) };
             cache
-                .get_or_compile((NamespaceId(namespace), serial, RetryDefaults::default()), compile)
+                .get_or_compile(
+                    (NamespaceId(namespace), serial, RetryDefaults::default(), 0),
+                    compile,
+                )
                 .await
                 .unwrap();
         };
@@ -103,7 +107,7 @@ mod tests {
             add(2, serial, BYTES_MAX / 3).await;
         }
         add(2, 4, 2 * BYTES_MAX).await;
-        assert!(cache.get((NamespaceId(1), 0, RetryDefaults::default())).is_some());
-        assert!(cache.get((NamespaceId(2), 0, RetryDefaults::default())).is_none());
+        assert!(cache.get((NamespaceId(1), 0, RetryDefaults::default(), 0)).is_some());
+        assert!(cache.get((NamespaceId(2), 0, RetryDefaults::default(), 0)).is_none());
     }
 }

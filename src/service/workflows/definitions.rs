@@ -80,7 +80,8 @@ fn compile_version(
     // The workflow may have been deleted and recreated since `retained` was read.
     let is_same = find_version(node, namespace, name, retained.version)?.0 == retained;
     let row = row.filter(|_| is_same).ok_or(RunRejection::Busy)?;
-    let mut graph = Document::from_json(&row.document)?.compile(name, row.secret.as_ref())?;
+    let secret = seal_secret(node, row.secret.clone());
+    let mut graph = Document::from_json(&row.document)?.compile(name, secret.as_ref())?;
     if let Some(user) = &row.destination_user {
         graph.set_destination_user(user);
     }
@@ -99,6 +100,7 @@ pub(super) async fn load_definition(
     let namespace = session.caller.owner.namespace;
     let (retained, _) = find_version(&service.node, namespace, name, version)?;
     let defaults = service.node.retry_defaults(namespace)?;
+    let (_, data_key) = service.node.keyring.data_keys();
     let name = name.clone();
     let compile = service.node.compile(session.caller.holder(), move |node| {
         compile_version(node, namespace, &name, retained)
@@ -107,7 +109,7 @@ pub(super) async fn load_definition(
     Ok((
         service
             .definition_cache
-            .get_or_compile((namespace, retained.serial, defaults), compile)
+            .get_or_compile((namespace, retained.serial, defaults, data_key), compile)
             .await?,
         retained,
     ))

@@ -289,6 +289,7 @@ fn slots_of(request: &Request) -> [Option<Slot>; 3] {
         | Request::DueIndexProbe(_)
         | Request::RewindClock(_)
         | Request::RaiseFence(_)
+        | Request::Reseal(_)
         | Request::PauseDelivery
         | Request::ResumeDelivery(_)
         | Request::InFlightAttempts(_) => [None; 3],

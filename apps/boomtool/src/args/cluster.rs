@@ -132,6 +132,18 @@ Examples:
         #[arg(long)]
         no_wait: bool,
     },
+    /// Finish a rotation of the secrets key, and tell when the old key can be removed
+    #[command(
+        long_about = "Finish a rotation of the secrets key, and tell when the old key can be \
+                      removed.\n\nFirst put the new key on the first line of --secrets-key-file, \
+                      and restart every node. The command waits until the nodes use a new data \
+                      key, and then encrypts the stored secrets with it. That reads all data at \
+                      least once. It is safe to interrupt and repeat.",
+        after_help = "\
+Examples:
+  boomtool cluster rotate-secrets-key"
+    )]
+    RotateSecretsKey,
     /// Free the disk space of deleted data now
     #[command(
         long_about = "Free the disk space of deleted data now.\n\nNodes do this by themselves \

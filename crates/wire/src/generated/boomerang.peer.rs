@@ -330,9 +330,15 @@ pub struct NodeStatus {
     /// Empty before bootstrap.
     #[prost(message, repeated, tag = "11")]
     pub initial_nodes: ::prost::alloc::vec::Vec<InitialNode>,
-    /// Names of the operator-provided keys with which this node can decrypt webhook secrets.
+    /// Names of the operator-provided keys with which this node can decrypt webhook secrets,
+    /// newest first.
     #[prost(string, repeated, tag = "12")]
     pub sealing_keys: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// How many data keys the node has loaded, and the number of the one with which it seals.
+    #[prost(uint32, tag = "66")]
+    pub data_keys: u32,
+    #[prost(uint32, tag = "67")]
+    pub active_data_key: u32,
     /// The newest storage format that the node supports. See `schema::format`.
     #[prost(uint32, tag = "13")]
     pub supported_format: u32,

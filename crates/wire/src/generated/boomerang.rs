@@ -4800,7 +4800,7 @@ pub struct ClusterRequest {
     /// The operation to perform.
     #[prost(
         oneof = "cluster_request::Action",
-        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 50, 51, 30, 31, 32, 33, 34, 35, 36"
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 50, 51, 30, 31, 32, 33, 34, 35, 36, 37, 38"
     )]
     pub action: ::core::option::Option<cluster_request::Action>,
 }
@@ -4852,7 +4852,54 @@ pub mod cluster_request {
         CancelRebalance(super::CancelRebalance),
         #[prost(message, tag = "36")]
         Load(super::ClusterLoadRequest),
+        #[prost(message, tag = "37")]
+        SecretsKey(super::SecretsKeyRequest),
+        #[prost(message, tag = "38")]
+        Reseal(super::ResealSecrets),
     }
+}
+/// Returns how far a rotation of the `--secrets-key-file` key is.
+#[allow(clippy::all)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SecretsKeyRequest {}
+/// The result of a `SecretsKeyRequest`.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SecretsKeyStatus {
+    /// Fingerprint of the key that the cluster uses. Empty if it has none.
+    #[prost(string, tag = "1")]
+    pub key: ::prost::alloc::string::String,
+    /// Fingerprints of the keys in the nodes' files that the cluster has used before.
+    #[prost(string, repeated, tag = "2")]
+    pub retired_keys: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Those of the keys that it has never used.
+    #[prost(string, repeated, tag = "4")]
+    pub unused_keys: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// What the rotation waits for. Empty once every node seals secrets with the newest data key.
+    #[prost(string, tag = "3")]
+    pub waiting_for: ::prost::alloc::string::String,
+}
+/// Seals the secrets in the next few rows of a shard with the newest data key.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ResealSecrets {
+    /// The shard's Raft group. See `RaftGroup.group`.
+    #[prost(uint32, tag = "1")]
+    pub group: u32,
+    /// Empty, or the `next` of the previous result.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub cursor: ::prost::bytes::Bytes,
+}
+/// The result of a `ResealSecrets` request.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SecretsResealed {
+    /// How many rows had a secret under an earlier data key.
+    #[prost(uint64, tag = "1")]
+    pub rows: u64,
+    /// Empty at the end of the shard.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub next: ::prost::bytes::Bytes,
 }
 /// Returns what each namespace asks of the cluster, and what it stores.
 #[allow(clippy::all)]
@@ -5419,7 +5466,7 @@ pub struct ClusterResponse {
     /// `transfer_leaders`.
     #[prost(
         oneof = "cluster_response::Body",
-        tags = "3, 4, 5, 6, 7, 50, 51, 30, 31, 32, 33, 34"
+        tags = "3, 4, 5, 6, 7, 50, 51, 30, 31, 32, 33, 34, 35, 36"
     )]
     pub body: ::core::option::Option<cluster_response::Body>,
 }
@@ -5454,6 +5501,10 @@ pub mod cluster_response {
         RebalanceStatus(super::RebalanceStatus),
         #[prost(message, tag = "34")]
         Load(super::ClusterLoad),
+        #[prost(message, tag = "35")]
+        SecretsKey(super::SecretsKeyStatus),
+        #[prost(message, tag = "36")]
+        Resealed(super::SecretsResealed),
     }
 }
 /// The cluster's nodes, as seen by the responding node.

@@ -30,7 +30,7 @@ use boomerang_schema::rows::{
     PayloadId, PayloadRow, PayloadUsesRow, PolicyRow, QuotaRow, Redacted, Schedule, ScheduleRow,
     SenderRow, ShardMetaRow, SlotsRow, TaskKeyRow, TaskKind, TaskRow, UsageRow, WaitState,
 };
-use boomerang_schema::sealing::{KeyFingerprint, WrappedKey};
+use boomerang_schema::sealing::{KeyFingerprint, WrappedKeys};
 use boomerang_schema::table::{StateKey, StateRow};
 use boomerang_shard::jobs::{CloseClaim, CloseReason, JobRequest};
 use boomerang_shard::{
@@ -228,6 +228,11 @@ fn every_request() -> Vec<Request> {
     requests.push(Request::RaiseFence(RaiseFence { now_ms: 5, initial_shards: 2 }));
     requests.push(Request::SettleOverdue(id()));
     requests.push(Request::PauseDelivery);
+    let texts = [("old".into(), "new".into())].into();
+    requests.push(Request::Reseal(Box::new(boomerang_shard::Reseal {
+        keys: vec!["key".into()],
+        texts,
+    })));
     let restore = RestoreState {
         restored_ms: 4,
         backup_watermark_ms: 3,
@@ -443,9 +448,12 @@ fn slot_move() -> SlotMove {
     }
 }
 
-fn wrapped_key() -> WrappedKey {
+fn wrapped_key() -> WrappedKeys {
     let mut fields = Vec::new();
-    codec::write_fields(&(KeyFingerprint([1; 4]), vec![7_u8; 3]), &mut fields);
+    codec::write_fields(
+        &(KeyFingerprint([1; 4]), vec![KeyFingerprint([2; 4])], vec![7_u8; 3], 2_u32, 1_u32),
+        &mut fields,
+    );
     codec::read_fields(&fields).unwrap()
 }
 
