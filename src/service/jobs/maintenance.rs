@@ -63,7 +63,11 @@ pub(crate) async fn run(service: Arc<Service>) {
     let sampled_minutes = SampledMinutes::default();
     let sample = |group| queue_history::sample(&service.node, group, &sampled_minutes);
     let samples = for_each_led_shard(node, TRIM_INTERVAL, sample);
+    // Some writes read first. They are routed as writes, so they do not confirm a new term.
+    let reads =
+        for_each_led_shard(node, DEADLINE_CHECK_INTERVAL, |group| node.require_readable(group));
     tokio::join!(
+        reads,
         leases,
         expiries,
         cleanups,

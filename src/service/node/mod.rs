@@ -204,7 +204,10 @@ impl Node {
         if is_leader && self.proposer.slots().owned(group)?.contains(slot) {
             return Ok(());
         }
-        let text = "the requested data is migrating to another shard; retry shortly".to_owned();
+        let text = match is_leader {
+            true => "the requested data is migrating to another shard; retry shortly",
+            false => "the shard's leader is changing; retry shortly",
+        };
         Err(Problem::overloaded(text, SLOT_MIGRATING_RETRY))
     }
 
