@@ -27,6 +27,8 @@ jobs:
           - busy
           - paused
           - overload-long
+          - runbooks
+          - rebalance
           - attacks-quota
           - damaged-frames
           - rest-full
