@@ -412,7 +412,7 @@ mod tests {
         let leader = TestNode::start().await.with_all_shards().await;
         let (fixture, _) = TestNode::start().await.with_remote_shard(&leader);
         let list = proto::ListJobsRequest { labels: vec!["team".into()], ..Default::default() };
-        let request = Payload::ListJobsRequest(list.into());
+        let request = Payload::ListJobsRequest(list);
         let groups = [GroupId::of_shard(REMOTE_SHARD)];
         match fetch_part(&fixture.node, 2, &fixture.admin(), &request, &groups).await {
             Forwarded::Response(Err(problem)) => {
