@@ -70,8 +70,8 @@ impl BackupFlags {
     /// Returns `None` if scheduled backups are off. Does not access the repository, because a node
     /// must be able to start while it is unavailable.
     pub fn check(self) -> Result<Option<BackupSettings>, InvalidFlag> {
-        let keys = non_empty(self.backup_encrypt_to);
-        let keys = Vec::from_iter(keys.iter().flat_map(|keys| keys.split(',')));
+        // An empty value is invalid, because it is more likely a failed command than a choice.
+        let keys = Vec::from_iter(self.backup_encrypt_to.iter().flat_map(|keys| keys.split(',')));
         let encrypt_to =
             PublicKeys::parse(&keys).map_err(|error| invalid_flag("--backup-encrypt-to", error))?;
         let Some(url) = non_empty(self.backup_to) else { return Ok(None) };
