@@ -225,7 +225,8 @@ pub fn local_status(cluster: &Cluster, clock: &dyn Clock) -> peer::NodeStatus {
     };
     if let Some(keyring) = cluster.keyring() {
         status.sealing_keys = keyring.fingerprints().iter().map(ToString::to_string).collect();
-        (status.data_keys, status.active_data_key) = keyring.data_keys();
+        (status.data_keys, _) = keyring.data_keys();
+        status.active_data_key = cluster.durable_data_key().load(Ordering::Relaxed);
     }
     if let Some(local_node) = local_node {
         status.peer = local_node.peer;

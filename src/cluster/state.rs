@@ -91,6 +91,7 @@ struct ClusterInner {
     poll_trigger: Notify,
     bootstrap_info: RwLock<BootstrapInfo>,
     keyring: OnceLock<Arc<Keyring>>,
+    durable_data_key: AtomicU32,
     destinations_relayed: AtomicU32,
     budget_shortages: RwLock<Vec<BudgetShortage>>,
     namespace_rates: RwLock<Vec<NamespaceRates>>,
@@ -137,6 +138,7 @@ impl Cluster {
             poll_trigger: Notify::new(),
             bootstrap_info: RwLock::default(),
             keyring: OnceLock::new(),
+            durable_data_key: AtomicU32::new(0),
             destinations_relayed: AtomicU32::new(0),
             budget_shortages: RwLock::default(),
             namespace_rates: RwLock::default(),
@@ -430,6 +432,11 @@ impl Cluster {
     /// Called once at startup. Later calls have no effect.
     pub fn set_keyring(&self, keyring: Arc<Keyring>) {
         let _ = self.inner.keyring.set(keyring);
+    }
+
+    /// The number of the data key that would be active if this node restarted after a crash.
+    pub fn durable_data_key(&self) -> &AtomicU32 {
+        &self.inner.durable_data_key
     }
 
     /// Counts the callback destinations that this node reaches only through another node.

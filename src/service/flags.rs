@@ -25,8 +25,9 @@ const DURATION_MAX: DurationMs = DurationMs(u64::MAX / 4);
 pub struct ServiceSettings {
     /// File with the key that encrypts webhook secrets at rest: 64 hexadecimal digits, as generated
     /// by 'openssl rand -hex 32'. Must match on all nodes. To rotate the key, add the new key on a
-    /// line above the old one, restart all nodes, then remove the old key. The file's contents can
-    /// be set in BOOMERANG_SECRETS_KEY instead. Without a key, secrets are stored unencrypted
+    /// line above the old one, restart all nodes, and run 'boomtool cluster rotate-secrets-key'.
+    /// The file's contents can be set in BOOMERANG_SECRETS_KEY instead. Without a key, secrets are
+    /// stored unencrypted
     #[arg(long, value_name = "FILE", env = "BOOMERANG_SECRETS_KEY_FILE")]
     pub secrets_key_file: Option<PathBuf>,
     /// The contents of --secrets-key-file. Meant to be set in the environment, and hidden from

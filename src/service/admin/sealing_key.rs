@@ -6,8 +6,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use boomerang_base::blocking;
 use boomerang_cluster::nodes::local_status;
 use boomerang_cluster::status::find_group;
 use boomerang_core::GroupId;
@@ -58,7 +60,11 @@ pub(crate) async fn run(node: Arc<Node>) {
     let mut logged = Ok(None);
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
-        let outcome = advance(&node).await.map_err(|error| error.to_string());
+        let outcome = async {
+            flush_active_key(&node).await?;
+            advance(&node).await
+        };
+        let outcome = outcome.await.map_err(|error| error.to_string());
         match &outcome {
             _ if outcome == logged => {}
             Ok(None) => {}
@@ -67,6 +73,22 @@ pub(crate) async fn run(node: Arc<Node>) {
         }
         logged = outcome;
     }
+}
+
+/// A node unwraps the keys in its flushed state when it starts. It therefore needs the old operator
+/// key until it has flushed the new ones, and reports the active key only then.
+async fn flush_active_key(node: &Node) -> Result<(), StoreError> {
+    let (_, active) = node.keyring.data_keys();
+    let durable = node.cluster.durable_data_key();
+    if durable.load(Ordering::Relaxed) != active {
+        let store = node.store.clone();
+        let Ok(flushed) = blocking::spawn(move || store.flush_state(true)).await else {
+            return Ok(());
+        };
+        flushed?;
+        durable.store(active, Ordering::Relaxed);
+    }
+    Ok(())
 }
 
 fn read_keys(node: &Node) -> Result<Option<WrappedKeys>, StoreError> {

@@ -15,6 +15,7 @@ use serde_json::Value;
 use tokio::sync::mpsc;
 
 use crate::common::cluster::Cluster;
+use crate::common::node::NodeProcess;
 use crate::common::{TIMEOUT, eventually};
 
 fn ok(cluster: &Cluster, line: &str) -> Value {
@@ -109,7 +110,10 @@ async fn leaked_key_opens_no_secret_after_a_rotation() {
     let rotated = ok(&cluster, "cluster rotate-secrets-key");
     assert_eq!(rotated["removable_keys"], Value::from([first["key"].clone()]));
     start_runs(&cluster);
-    restart_with(&mut cluster, &new_key);
+    std::fs::write(&key_file, &new_key).unwrap();
+    cluster.nodes.iter_mut().for_each(NodeProcess::kill);
+    cluster.nodes.iter_mut().for_each(NodeProcess::restart_unready);
+    cluster.nodes.iter().for_each(NodeProcess::wait_until_ready);
 
     assert_eq!(ok(&cluster, &create)["id"], task, "the request should still be a repeat");
     assert_eq!(ok(&cluster, &create_schedule)["id"], schedule, "the schedule should be unchanged");
