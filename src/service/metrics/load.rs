@@ -20,7 +20,7 @@ const SAMPLE_WEIGHT: f64 = 0.25;
 /// How many namespaces a node's status has rates for. It is sent to every peer several times a
 /// second.
 const REPORTED_MAX: usize = 50;
-/// A namespace with fewer requests and deliveries per second is left out of the status.
+/// The status omits a namespace whose requests and deliveries per second are below this rate.
 const REPORTED_RATE_MIN: f64 = 0.01;
 /// A namespace takes another's series only if it is this many times as busy, so that namespaces
 /// with a similar load do not swap them all the time.

@@ -334,9 +334,10 @@ pub struct NodeStatus {
     /// newest first.
     #[prost(string, repeated, tag = "12")]
     pub sealing_keys: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// How many data keys the node has loaded, and the number of the one with which it seals.
+    /// How many data keys the node has loaded.
     #[prost(uint32, tag = "66")]
     pub data_keys: u32,
+    /// The number of the active data key in the node's flushed state, which survives a crash.
     #[prost(uint32, tag = "67")]
     pub active_data_key: u32,
     /// The newest storage format that the node supports. See `schema::format`.
