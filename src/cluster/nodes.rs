@@ -223,6 +223,11 @@ pub fn local_status(cluster: &Cluster, clock: &dyn Clock) -> peer::NodeStatus {
         corruption: cluster.groups().latent_corruption().unwrap_or_default().to_owned(),
         ..Default::default()
     };
+    let cleanup = cluster.disk_cleanup().read();
+    status.cleanup_requested = cleanup.requested;
+    status.cleanup_completed = cleanup.completed(cluster.groups());
+    status.cleanup_activity.clone_from(&cleanup.activity);
+    drop(cleanup);
     if let Some(keyring) = cluster.keyring() {
         status.sealing_keys = keyring.fingerprints().iter().map(ToString::to_string).collect();
         (status.data_keys, _) = keyring.data_keys();

@@ -28,7 +28,7 @@ use crate::peer_log::PeerLog;
 use crate::removed_stores::RemovedStores;
 use crate::stall::{NodeProgress, STALL_TIMEOUT};
 use crate::status::{
-    NodeProblem, PeerStatus, STATUS_AGE_MAX, StatusError, find_group, is_blocked_for,
+    DiskCleanup, NodeProblem, PeerStatus, STATUS_AGE_MAX, StatusError, find_group, is_blocked_for,
     is_running_member,
 };
 use crate::{NodeInfo, PlacementTable};
@@ -92,6 +92,7 @@ struct ClusterInner {
     bootstrap_info: RwLock<BootstrapInfo>,
     keyring: OnceLock<Arc<Keyring>>,
     durable_data_key: AtomicU32,
+    disk_cleanup: RwLock<DiskCleanup>,
     destinations_relayed: AtomicU32,
     budget_shortages: RwLock<Vec<BudgetShortage>>,
     namespace_rates: RwLock<Vec<NamespaceRates>>,
@@ -139,6 +140,7 @@ impl Cluster {
             bootstrap_info: RwLock::default(),
             keyring: OnceLock::new(),
             durable_data_key: AtomicU32::new(0),
+            disk_cleanup: RwLock::default(),
             destinations_relayed: AtomicU32::new(0),
             budget_shortages: RwLock::default(),
             namespace_rates: RwLock::default(),
@@ -158,6 +160,10 @@ impl Cluster {
     /// Empty unless this node coordinates a migration.
     pub fn migration_report(&self) -> &RwLock<MigrationReport> {
         &self.inner.migration_report
+    }
+
+    pub fn disk_cleanup(&self) -> &RwLock<DiskCleanup> {
+        &self.inner.disk_cleanup
     }
 
     pub fn network(&self) -> &PeerNetwork {
@@ -316,7 +322,7 @@ impl Cluster {
     }
 
     /// The statuses of the peers that count as reachable.
-    pub(crate) fn recent_statuses(&self) -> BTreeMap<u64, PeerStatus> {
+    pub fn recent_statuses(&self) -> BTreeMap<u64, PeerStatus> {
         let mut statuses = self.statuses();
         statuses.retain(|_, peer| peer.received_at.elapsed() <= STATUS_AGE_MAX);
         statuses

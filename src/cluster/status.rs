@@ -1,11 +1,12 @@
 //! The status that a node reports to its peers, and what can be concluded from it alone.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use boomerang_core::GroupId;
-use boomerang_raft::ReplicaId;
 use boomerang_raft::identity::{ClusterId, NODE_ID_IN_USE, OTHER_CLUSTER};
+use boomerang_raft::{Groups, ReplicaId};
 use boomerang_schema::format::Format;
 use boomerang_wire::peer::{GroupStatus, NodeStatus};
 use tokio::time::Instant;
@@ -19,6 +20,26 @@ pub(crate) const STATUS_AGE_MAX: Duration = Duration::from_secs(3);
 /// Maximum lag, in entries, at which a learner may be promoted to voter. This is roughly the number
 /// of entries appended during one or two round trips.
 pub(crate) const VOTER_LAG_MAX: u64 = 64;
+
+/// A node's part in removing erased data from the disks. Cleanups have increasing numbers, and 0
+/// means none.
+#[derive(Debug, Default)]
+pub struct DiskCleanup {
+    /// Set on the system shard's leader: the cleanup that it asks of all nodes.
+    pub requested: u64,
+    /// The last cleanup that this process has completed, and the replicas that it stored then.
+    pub completed: (u64, BTreeMap<GroupId, ReplicaId>),
+    /// What the cleanup in progress is doing or waiting for.
+    pub activity: String,
+}
+
+impl DiskCleanup {
+    /// A new replica voids the last cleanup, because its leader's log may still have had the data.
+    pub fn completed(&self, groups: &Groups) -> u64 {
+        let (number, replicas) = &self.completed;
+        if *number > 0 && *replicas == groups.stored_replicas() { *number } else { 0 }
+    }
+}
 
 /// A status response from another node, with the timing measured when it was received.
 #[derive(Debug, Clone)]

@@ -206,7 +206,7 @@ fn clock_repair_step(now_ms: InstantMs) -> String {
     format!(
         "
 The backup is dated after this machine's time, {now}. If that time is right, the old
-cluster's clock was ahead, so run this before step 3:
+cluster's clock was ahead, so run this before step 4:
      boomtool cluster repair-clock
 Otherwise set the time and restore again, because fencing tokens are derived from it.
 ",
@@ -243,7 +243,9 @@ It was taken of cluster '{old_cluster}' at {taken} ({age}), and has {contents}.
          node first.
    Then start the others on empty directories, each with its own --node-id and:
      --cluster {cluster} --shards {shards} --etcd URL{key_flag}
-3. Delivery is paused. Count the overdue tasks, then resume it without --dry-run:
+3. The backup brings back whatever was erased after {taken}. Repeat those erasures:
+     boomtool namespace erase NAME --all    (or --label KEY=VALUE)
+4. Delivery is paused. Count the overdue tasks, then resume it without --dry-run:
      boomtool cluster resume --overdue fire --dry-run
 {clock_step}",
         url = backup.url(),

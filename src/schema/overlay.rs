@@ -272,6 +272,12 @@ impl<'a> Overlay<'a> {
     }
 }
 
+impl Rows for Overlay<'_> {
+    fn get(&self, key: &Key) -> Result<Option<Vec<u8>>, StoreError> {
+        Ok(self.get_encoded(key)?.map(Vec::from))
+    }
+}
+
 fn missing(kind: &'static str, key: &Key) -> StoreError {
     let key = data_encoding::HEXLOWER.encode(key.as_ref());
     StoreError::corrupt(kind, format!("another row refers to the key {key}, but it is missing"))

@@ -16,6 +16,7 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use tokio_util::sync::CancellationToken;
 
+use crate::admin::erasure;
 use crate::auth::sessions::Session;
 use crate::call::{Call, Source, Turn};
 use crate::handlers::{Variant, not_a_request};
@@ -181,7 +182,7 @@ fn check_suspension(
         Payload::HeartbeatJobRequest(_)
         | Payload::RecordJobStepsRequest(_)
         | Payload::AppendJobLogRequest(_)
-        | Payload::FinishJobRequest(_) => Ok(()),
+        | Payload::FinishJobRequest(_) => service.node.check_not_erased(&session.caller),
         _ => service.check_suspension(session),
     }
 }
@@ -278,6 +279,14 @@ impl Executor for Service {
         request: peer::ShardFeedRequest,
     ) -> Pending<peer::ShardFeedResponse> {
         Box::pin(async move { feed::shard::handle(&self.node, &session, request).boxed().await })
+    }
+
+    fn erase_shard(
+        self: Arc<Self>,
+        session: Arc<Session>,
+        request: peer::EraseShardRequest,
+    ) -> Pending<peer::EraseShardResponse> {
+        Box::pin(async move { erasure::shard::handle(&self.node, &session, request).boxed().await })
     }
 
     fn notify(

@@ -91,8 +91,8 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 
 use crate::admin::alarms::Alarm;
-use crate::admin::sealing_key;
 use crate::admin::sealing_key::SealingKeyError;
+use crate::admin::{erasure, sealing_key};
 use crate::audit::{AuditLimits, AuditService};
 use crate::auth::authenticator::Authenticator;
 use crate::auth::directory::Directory;
@@ -150,6 +150,7 @@ pub struct Service {
     definition_cache: DefinitionCache,
     /// Signalled when this node has started, advanced, stopped or deleted a bulk change.
     bulk_changed: watch::Sender<()>,
+    erasure_obstacles: erasure::Obstacles,
     backup: BackupService,
     control: PlacementControl,
     /// Digests of this node's replicas.
@@ -204,6 +205,7 @@ impl Service {
                 logs: deps.logs,
                 definition_cache: DefinitionCache::new(node.budgets.definitions),
                 bulk_changed: watch::Sender::default(),
+                erasure_obstacles: Default::default(),
                 backup: BackupService::new(node.clone(), audit),
                 control: deps.control,
                 digests: deps.digests,
@@ -249,6 +251,8 @@ impl Service {
                 quotas::monitor::run(self.node.clone(), self.quotas.clone()),
             ),
             groups.panic_guarded("bulk runner", bulk::runner::run(self.clone())),
+            groups.panic_guarded("erasure runner", erasure::runner::run(self.clone())),
+            groups.panic_guarded("disk cleanup", erasure::cleanup::run(self.clone())),
             groups.panic_guarded("destination grants", self.grants.clone().run()),
             groups.panic_guarded("node liveness", admin::liveness::run(self.node.clone())),
             groups.panic_guarded("audit reporting", audit::run(self.login.audit.clone(), limits)),

@@ -145,6 +145,7 @@ impl PeerHandler {
             Request::RecordOutcome(request) => {
                 prepare(request, node, session, Response::RecordOutcome)
             }
+            Request::EraseShard(request) => prepare(request, node, session, Response::EraseShard),
             Request::ShardFeed(request) => prepare(request, node, session, Response::ShardFeed),
         };
         // The handler finds the shard in this node's slot map, which can differ from the sender's

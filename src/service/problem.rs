@@ -195,7 +195,9 @@ impl From<ProposeError> for Problem {
                 Self::overloaded(text, Duration::from_millis(retry_after_ms))
             }
             ProposeError::Unknown | ProposeError::Stopping => Self::maybe_done(text),
-            ProposeError::UpgradeRequired(_) => Self::new(Code::Conflict, text),
+            ProposeError::UpgradeRequired(_) | ProposeError::Erasing => {
+                Self::new(Code::Conflict, text)
+            }
         }
     }
 }

@@ -21,7 +21,7 @@ use std::time::Duration;
 use boomerang_callback::{JobOrigin, JobRunner};
 use boomerang_core::{
     Callback, ClientId, ClientLimits, Delivery, Failure, FailureClass, Headers, IdempotencyHash,
-    InstantMs, ItemId, Outcome, Owner, QueueName, Role, Roles, Tags,
+    InstantMs, ItemId, Outcome, Owner, QueueName, Role, Roles,
 };
 use boomerang_dispatch::notifications;
 use boomerang_dispatch::propose::limiter::WorkKind;
@@ -243,10 +243,11 @@ impl TaskTargets {
         let step = origin.step;
         let traceparent = delivery.headers.as_deref().and_then(Headers::traceparent);
         // The task of a step is named after the step, which says nothing about the child run.
-        let tags = if step.is_none() { origin.tags.clone() } else { Tags::default() };
+        // A step's task is named after the step, which is no name for the child run.
+        let name = origin.tags.name().filter(|_| step.is_none());
         let mut request = PlaceRunRequest {
-            run_name: tags.name().unwrap_or_default().to_owned(),
-            labels: tags.labels().iter().cloned().collect(),
+            run_name: name.unwrap_or_default().to_owned(),
+            labels: origin.tags.labels().iter().cloned().collect(),
             traceparent: traceparent.unwrap_or_default().to_owned(),
             name: delivery.policy.callback.endpoint.to_string(),
             version: step.map_or(0, |step| step.version),

@@ -107,6 +107,7 @@ mod tests {
             action: BulkAction::Cancel,
             resource: BulkResource::Tasks,
             filter: Default::default(),
+            labels: Vec::new(),
             dry_run: false,
         };
         BulkUpdate::Start(spec, "orders".parse().unwrap(), Default::default())

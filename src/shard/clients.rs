@@ -50,6 +50,7 @@ impl Shard<'_, '_> {
             AdminAction::SetShardCount(shards, initial_shards) => {
                 self.set_shard_count(shards, initial_shards)?
             }
+            AdminAction::StartErasure(new) => self.start_erasure(new)?,
             AdminAction::CancelRebalance => self.cancel_rebalance()?,
             AdminAction::PutQuota(owner, quota) => {
                 match quota.is_none() {
@@ -237,6 +238,23 @@ impl Shard<'_, '_> {
         Ok(Reply::Done)
     }
 
+    /// Takes away a client's roles in an erased namespace, and removes it if it has no others.
+    pub(crate) fn erase_roles(
+        &mut self,
+        client: ClientId,
+        mut row: ClientRow,
+        namespace: NamespaceId,
+    ) -> Result<(), StoreError> {
+        if row.grants.is_limited_to(namespace) {
+            return self.remove_client(&client, row.number, None).map(drop);
+        }
+        row.grants.by_namespace.remove(&namespace);
+        self.count_client(&row.grants, 1)?;
+        self.rows.put(Key::client(client.as_str()), &row);
+        self.effects.push(Effect::ClientChanged { client });
+        Ok(())
+    }
+
     fn put_api_key(
         &mut self,
         put: PutApiKey,
@@ -352,6 +370,21 @@ impl Shard<'_, '_> {
         meta.audit_next += 1;
     }
 
+    fn delete_audit(&mut self, number: u64, meta: &mut AccessMetaRow) -> Result<(), StoreError> {
+        if let Some(row) = self.rows.get(&Key::audit(number))? {
+            meta.rejected_logins -= u64::from(row.is_rejected_login());
+            self.rows.delete(Key::audit(number));
+        }
+        Ok(())
+    }
+
+    pub(crate) fn erase_audit_entry(&mut self, number: u64) -> Result<(), StoreError> {
+        let mut meta = self.access_meta()?;
+        self.delete_audit(number, &mut meta)?;
+        self.rows.put(Key::access_meta(), &meta);
+        Ok(())
+    }
+
     pub(crate) fn apply_audit_batch(&mut self, batch: AuditBatch) -> Result<Reply, StoreError> {
         let AuditBatch { keys, entries, prune_before, prune_rejected, rejected_from, rollback_ms } =
             batch;
@@ -372,11 +405,7 @@ impl Shard<'_, '_> {
         let until =
             prune_before.min(meta.audit_next).min(meta.audit_from.saturating_add(PRUNE_BATCH_MAX));
         for number in (meta.audit_from..until).chain(prune_rejected) {
-            let existing = self.rows.get(&Key::audit(number))?;
-            if let Some(row) = existing {
-                meta.rejected_logins -= u64::from(row.is_rejected_login());
-                self.rows.delete(Key::audit(number));
-            }
+            self.delete_audit(number, &mut meta)?;
         }
         meta.audit_from = meta.audit_from.max(until);
         meta.rejected_from = meta.rejected_from.max(rejected_from);

@@ -20,6 +20,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::destinations::DestinationChange;
+use crate::erase::{EraseRequest, NewErasure};
 use crate::failed_entry::FailedEntry;
 use crate::feed::FeedRequest;
 use crate::jobs::{JobReply, JobRequest};
@@ -95,13 +96,15 @@ impl Batch {
 ///   SlotMapUpdate    Done, Exists
 /// Retention and history
 ///   Prune, Expire, DueIndexProbe, HistoryFull, Feed, Reseal                     Done
+///   Erase            Done, Erased, Stale
 /// Leader transfer, verification and recovery
 ///   InFlightAttempts, DigestMarker, FailedEntry, RewindClock, RaiseFence        Done
 ///   PauseDelivery, ResumeDelivery                                               Done, Exists
 /// ```
 ///
 /// A request for a slot that the shard does not own gets [`Reply::WrongShard`], or
-/// [`Reply::Stale`] if the slot's new owner will dispatch the task again.
+/// [`Reply::Stale`] if the slot's new owner will dispatch the task again. One that would add an
+/// item that is being erased gets [`Reply::Erasing`].
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum Request {
     Create(Create),
@@ -168,8 +171,9 @@ pub enum Request {
     /// is [`Reply::Answered`] if it has been executed, and [`Reply::Exists`] if it may have been.
     BeginRequest(IdempotencyHash),
     /// Stores the response to a `BeginRequest`'s change. `None` if it was not executed after all.
-    EndRequest(IdempotencyHash, Option<Bytes>),
+    EndRequest(IdempotencyHash, NamespaceId, Option<Bytes>),
     Reseal(Box<crate::Reseal>),
+    Erase(Box<EraseRequest>),
 }
 
 /// Raises the fencing terms and the dispatch watermark as a restore does, for a shard that may have
@@ -557,6 +561,7 @@ pub enum AdminAction {
     /// Suspends (`true`) or resumes a namespace.
     Suspend(NamespaceName, bool),
     CancelRebalance,
+    StartErasure(NewErasure),
 }
 
 /// The authentication activity that a node has buffered since its last report, and the audit log
@@ -712,6 +717,10 @@ pub enum Reply {
     /// The request refers to a slot that this shard has released or not yet acquired. Nothing was
     /// changed.
     WrongShard,
+    /// The new item's namespace, or one of its labels, is being erased. Nothing was stored.
+    Erasing,
+    /// This many of the request's rows, counted from the first, need no further request.
+    Erased(usize),
     Migration(Box<PhaseOutcome>),
     /// The sender has reached the limit of unacknowledged create requests. Nothing was stored.
     TooManyUnacknowledged {

@@ -3,7 +3,7 @@
 //! Rows changed: task, payload, due-time index, policy, idempotency key, expiry index, sender,
 //! schedule, task key.
 
-use boomerang_core::{IdempotencyHash, InstantMs, ItemId, Owner};
+use boomerang_core::{IdempotencyHash, InstantMs, ItemId, LabelHash, Owner};
 use boomerang_faults::Fault;
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
@@ -57,7 +57,8 @@ impl Shard<'_, '_> {
                 let due_ms = holder.cursor.due_ms;
                 // A repeated request must not create a task once the holder has finished.
                 if let Some(idempotency) = idempotency {
-                    self.put_idempotency_key(idempotency, owner, id, due_ms)?;
+                    let labels = LabelHash::all(create.tags.as_ref());
+                    self.put_idempotency_key(idempotency, owner, id, due_ms, labels)?;
                 }
                 return Ok(Reply::Created { id, due_ms, duplicate: true });
             }
@@ -150,14 +151,15 @@ impl Shard<'_, '_> {
         if let Some(schedule) = task.schedule {
             self.assign_schedule_name(schedule.name, id, previous)?;
         }
+        if let Some(idempotency) = idempotency {
+            let labels = LabelHash::all(task.tags.as_ref());
+            self.put_idempotency_key(idempotency, owner, id, due_ms, labels)?;
+        }
         if let Some(replacement) = replacement {
             self.finish_replacement(replacement, id, task, cursor)?;
         } else {
             self.acquire_key(id, owner, task.tags.as_ref())?;
             self.add_at(id, &task, &cursor)?;
-        }
-        if let Some(idempotency) = idempotency {
-            self.put_idempotency_key(idempotency, owner, id, due_ms)?;
         }
         if let Some(sequence) = sequence {
             self.record_sequence(sequence, id, due_ms);
@@ -217,15 +219,26 @@ impl Shard<'_, '_> {
         owner: Owner,
         id: ItemId,
         due_ms: InstantMs,
+        labels: Vec<LabelHash>,
     ) -> Result<(), StoreError> {
         let Idempotency { hash, expires_ms, request_hash } = idempotency;
         let key = Key::idempotency(self.group, hash);
         if let Some(expired) = self.rows.get(&key)? {
             self.count_idempotency_key(expired.owner, -1)?;
         }
-        self.rows.put(key, &IdempotencyRow { owner, id, due_ms, expires_ms, request_hash });
+        self.rows.put(key, &IdempotencyRow { owner, id, due_ms, expires_ms, request_hash, labels });
         self.expiries.entry(expires_ms).or_default().push(hash);
         self.count_idempotency_key(owner, 1)
+    }
+
+    /// The expiry index still lists the key, which `prune` allows for.
+    pub(crate) fn delete_idempotency_key(
+        &mut self,
+        hash: IdempotencyHash,
+        row: &IdempotencyRow,
+    ) -> Result<(), StoreError> {
+        self.rows.delete(Key::idempotency(self.group, hash));
+        self.count_idempotency_key(row.owner, -1)
     }
 
     /// Adds this batch's idempotency keys to the expiry index, with one row per expiry time.

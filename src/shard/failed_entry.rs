@@ -40,6 +40,7 @@ impl Request {
         let inner: Option<&dyn Debug> = match self {
             Self::Job(request) => Some(request),
             Self::Run(request) => Some(request),
+            Self::Erase(request) => Some(request),
             Self::Administer(administer) => Some(&administer.action),
             _ => None,
         };

@@ -7,7 +7,9 @@
 //! Rows changed: task history, its index, finished task key, the hourly counts of history entries,
 //! schedule history, and usage.
 
-use boomerang_core::{ClientId, Failure, GroupId, IdempotencyHash, InstantMs, ItemId, Owner, Tags};
+use boomerang_core::{
+    ClientId, Failure, GroupId, IdempotencyHash, InstantMs, ItemId, LabelHash, Owner, Tags,
+};
 use boomerang_schema::keys::{HistoryId, HistoryTag, Key, RowKey};
 use boomerang_schema::rows::schedules::{Reason, TimetableHistory};
 use boomerang_schema::rows::{
@@ -45,6 +47,7 @@ fn unattempted(owner: Owner, ended: OccurrenceEnd, count: u64, due_ms: InstantMs
         timing: None,
         failed_attempts: Vec::new(),
         finished: None,
+        labels: Vec::new(),
     }
 }
 
@@ -91,12 +94,18 @@ fn index_keys(group: GroupId, id: HistoryId, row: &HistoryRow) -> Vec<RowKey<tab
     keys
 }
 
+/// The hash of the key with which the row's task has finished.
+fn key_hash(row: &HistoryRow) -> Option<IdempotencyHash> {
+    row.finished.as_ref()?.tags.as_ref()?.key_hash(row.owner)
+}
+
 /// How many entries a row and its index entries count as. See [`HISTORY_ENTRY_BYTES`].
 fn counted_entries(row: &HistoryRow, index_entries: usize) -> u64 {
     let tags = row.finished.as_ref().and_then(|task| task.tags.as_ref()).map_or(0, Tags::bytes);
     let failures = row.failed_attempts.iter().map(|attempt| &attempt.failure).chain(&row.failure);
     // Tags are stored in the row and in the index.
-    let bytes = 2 * tags + failures.map(Failure::bytes).sum::<usize>();
+    let bytes =
+        2 * tags + size_of_val(&row.labels[..]) + failures.map(Failure::bytes).sum::<usize>();
     1 + index_entries as u64 + bytes as u64 / HISTORY_ENTRY_BYTES
 }
 
@@ -151,7 +160,8 @@ impl Shard<'_, '_> {
         } else {
             let due_ms = delivered_due(task, cursor);
             let row = unattempted(task.owner, OccurrenceEnd::Acknowledged, 0, due_ms);
-            self.push_history(id, END_OF_TASK, HistoryRow { finished, ..row });
+            let labels = LabelHash::all(task.tags.as_ref());
+            self.push_history(id, END_OF_TASK, HistoryRow { finished, labels, ..row });
         }
     }
 
@@ -164,8 +174,7 @@ impl Shard<'_, '_> {
         }
     }
 
-    /// Reverses [`Self::record_finished`]. The row's index entries stay until they expire, and
-    /// readers skip them.
+    /// Reverses [`Self::record_finished`].
     pub(crate) fn clear_finished(&mut self, owner: Owner, id: HistoryId) -> Result<(), StoreError> {
         for (row_id, row) in self.history.get_mut(&owner).into_iter().flatten() {
             if *row_id == id {
@@ -174,7 +183,31 @@ impl Shard<'_, '_> {
         }
         let key = Key::history(self.group, id.ended_ms, owner.namespace, id);
         if let Some(row) = self.rows.get(&key)? {
+            self.unindex_history(id, &row)?;
             self.rows.put(key, &HistoryRow { finished: None, ..row });
+        }
+        Ok(())
+    }
+
+    /// The row still counts against the limits of its hour.
+    pub(crate) fn erase_history(
+        &mut self,
+        id: HistoryId,
+        row: &HistoryRow,
+    ) -> Result<(), StoreError> {
+        self.rows.delete(Key::history(self.group, id.ended_ms, row.owner.namespace, id));
+        self.unindex_history(id, row)
+    }
+
+    fn unindex_history(&mut self, id: HistoryId, row: &HistoryRow) -> Result<(), StoreError> {
+        for key in index_keys(self.group, id, row) {
+            self.rows.delete(key);
+        }
+        if let Some(hash) = key_hash(row) {
+            let key = Key::finished_task_key(self.group, id.ended_ms, hash);
+            if self.rows.get(&key)?.is_some_and(|last| last.holder == id.task) {
+                self.rows.delete(key);
+            }
         }
         Ok(())
     }
@@ -226,6 +259,7 @@ impl Shard<'_, '_> {
     /// and occurrence number that the receiver sees.
     fn end_occurrences(&mut self, id: ItemId, task: &TaskRow, occurrence: u64, row: HistoryRow) {
         let (delivered_id, occurrence) = delivered_as(id, task, occurrence);
+        let row = HistoryRow { labels: LabelHash::all(task.tags.as_ref()), ..row };
         self.feed_occurrences(id, task, occurrence, &row);
         if let Some(name) = schedule_name(id, task)
             && occurrence < END_OF_TASK
@@ -310,8 +344,7 @@ impl Shard<'_, '_> {
             let mut omitted = 0;
             for (id, row) in rows {
                 let index_keys = index_keys(self.group, id, &row);
-                let tags = row.finished.as_ref().and_then(|task| task.tags.as_ref());
-                let task_key = tags.and_then(|tags| tags.key_hash(owner));
+                let task_key = key_hash(&row);
                 let entries =
                     counted_entries(&row, index_keys.len() + usize::from(task_key.is_some()));
                 let fits = is_within_limit(

@@ -52,6 +52,7 @@ mod create;
 mod dead_letters;
 mod destinations;
 mod edit;
+pub mod erase;
 mod failed_entry;
 pub mod feed;
 mod history;
@@ -89,6 +90,7 @@ use boomerang_core::{
 use boomerang_faults::Fault;
 use boomerang_schema::keys::{HistoryId, Key};
 use boomerang_schema::overlay::{Overlay, Rows};
+use boomerang_schema::rows::erasure::Selection;
 use boomerang_schema::rows::jobs::PartitionRow;
 use boomerang_schema::rows::schedules::TimetableCursor;
 use boomerang_schema::rows::workflows::{StepTask, WorkflowTaskKind};
@@ -262,6 +264,10 @@ pub fn apply(
         group,
         owned: rows.get(&Key::owned(group))?,
         feed_records: feed::enabled_feeds(group, rows, meta)?,
+        erasing: match meta.is_erasing {
+            true => rows.require(&Key::erasing(group))?.selections,
+            false => Vec::new(),
+        },
         rows,
         meta,
         history_per_namespace_max,
@@ -336,6 +342,8 @@ struct Shard<'a, 'b> {
     /// The batch's history rows that may belong to a schedule, each with that schedule's name.
     schedule_outcomes: Vec<(IdempotencyHash, HistoryId, HistoryRow)>,
     feed_records: feed::PendingRecords,
+    /// See [`erase`].
+    erasing: Vec<Selection>,
     /// The slots that the shard owns. `None` if it still has its initial slots.
     owned: Option<OwnedRow>,
     /// The batch's policies, plus those that its requests create or import.
@@ -404,6 +412,9 @@ impl Shard<'_, '_> {
         if let Some(reply) = self.check_slot_ownership(&request) {
             return Ok(reply);
         }
+        if self.adds_erased_item(&request)? {
+            return Ok(Reply::Erasing);
+        }
         if Fault::PoisonRequests.is_on() {
             self.fail_if_poisoned(&request)?;
         }
@@ -448,9 +459,12 @@ impl Shard<'_, '_> {
             Request::InFlightAttempts(in_flight) => self.report_in_flight(in_flight),
             Request::Review(review) => self.review(*review),
             Request::Reseal(reseal) => self.reseal(*reseal),
+            Request::Erase(request) => self.apply_erase_request(*request),
             Request::FailedEntry(_) => Ok(Reply::Done),
             Request::BeginRequest(id) => self.begin_request(id),
-            Request::EndRequest(id, response) => self.end_request(id, response),
+            Request::EndRequest(id, namespace, response) => {
+                self.end_request(id, namespace, response)
+            }
             Request::DigestMarker(marker) => {
                 self.effects.push(Effect::DigestRequested { marker });
                 Ok(Reply::Done)
@@ -580,10 +594,20 @@ impl Shard<'_, '_> {
         self.put_task(id, task, cursor)
     }
 
-    /// Removes a task together with its cursor, index entries, schedule name and key.
+    /// Removes a task, and records in the history that it has finished.
     fn remove(&mut self, id: ItemId, task: &TaskRow, cursor: &CursorRow) -> Result<(), StoreError> {
-        self.delete_task(id, task, cursor)?;
         self.record_finished(id, task, cursor);
+        self.discard(id, task, cursor)
+    }
+
+    /// Deletes a task together with its cursor, index entries, schedule name and key.
+    fn discard(
+        &mut self,
+        id: ItemId,
+        task: &TaskRow,
+        cursor: &CursorRow,
+    ) -> Result<(), StoreError> {
+        self.delete_task(id, task, cursor)?;
         self.remove_calendar_user(id, task);
         if let Some(parent_id) = task.parent_task() {
             self.unlink_child_task(parent_id, id)?;
@@ -600,6 +624,11 @@ impl Shard<'_, '_> {
     fn remove_if_present(&mut self, id: ItemId) -> Result<bool, StoreError> {
         let Some((task, cursor)) = self.task_and_cursor(id)? else { return Ok(false) };
         self.remove(id, &task, &cursor).map(|()| true)
+    }
+
+    fn discard_if_present(&mut self, id: ItemId) -> Result<(), StoreError> {
+        let Some((task, cursor)) = self.task_and_cursor(id)? else { return Ok(()) };
+        self.discard(id, &task, &cursor)
     }
 
     /// Writes the cursor and index entries of a task whose task row is already stored.

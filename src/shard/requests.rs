@@ -2,7 +2,7 @@
 //!
 //! Rows changed: recent request.
 
-use boomerang_core::IdempotencyHash;
+use boomerang_core::{IdempotencyHash, NamespaceId};
 use boomerang_faults::Fault;
 use boomerang_schema::keys::Key;
 use boomerang_schema::rows::requests::{REQUEST_PERIOD_MS, RequestRow};
@@ -49,7 +49,7 @@ impl Shard<'_, '_> {
 
     pub(crate) fn begin_request(&mut self, id: IdempotencyHash) -> Result<Reply, StoreError> {
         Ok(match self.recent_request(id)? {
-            Some(RequestRow::Answered(response)) => Reply::Answered(response),
+            Some(RequestRow::Answered(_, response)) => Reply::Answered(response),
             Some(RequestRow::Begun | RequestRow::Claimed { .. }) => Reply::Exists,
             None => {
                 self.remember_request(id, &RequestRow::Begun);
@@ -62,13 +62,20 @@ impl Shard<'_, '_> {
     pub(crate) fn end_request(
         &mut self,
         id: IdempotencyHash,
+        namespace: NamespaceId,
         response: Option<Bytes>,
     ) -> Result<Reply, StoreError> {
-        if matches!(self.recent_request(id)?, Some(RequestRow::Answered(_))) {
+        if matches!(self.recent_request(id)?, Some(RequestRow::Answered(..))) {
             return Ok(Reply::Exists);
         }
         match response {
-            Some(response) => self.remember_request(id, &RequestRow::Answered(response)),
+            Some(mut response) => {
+                // It may describe an item that has been erased since the request read it.
+                if self.erasing.iter().any(|selection| selection.namespace == namespace) {
+                    response.clear();
+                }
+                self.remember_request(id, &RequestRow::Answered(namespace, response));
+            }
             None => {
                 for period in self.request_periods() {
                     self.rows.delete(Key::recent_request(self.group, period, id));

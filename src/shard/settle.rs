@@ -28,6 +28,12 @@ impl Shard<'_, '_> {
         if (cursor.occurrence, cursor.attempt) != (occurrence, attempt) {
             return Ok(Reply::Stale);
         }
+        // The erasure may be why the attempt has failed, and must not cause a dead letter or a
+        // compensation. So pause the task until it is erased.
+        if self.is_erasing_task(id, &task)? {
+            let paused = CursorRow { due_ms: NEVER, in_flight_due_ms: None, ..cursor.clone() };
+            return self.advance(id, &task, &cursor, paused).map(|()| Reply::Settled);
+        }
         match outcome {
             Outcome::Started(target) => {
                 return self.await_target(id, &task, &cursor, target).map(|()| Reply::Settled);

@@ -3,6 +3,7 @@
 //! Rows changed: task, payload, due-time index, cursor, policy, child tasks, idempotency key.
 
 use boomerang_core::Invalid;
+use boomerang_core::LabelHash;
 use boomerang_core::timetable::BACKFILL_BASE;
 use boomerang_schema::StoreError;
 use boomerang_schema::rows::{CursorRow, IdempotencyRow, TaskKind, TaskRow, WaitState};
@@ -35,7 +36,8 @@ impl Shard<'_, '_> {
             // one-shot task creates no copy, so nothing would limit the number of keys stored for
             // it.
             if let Some(idempotency) = idempotency {
-                self.put_idempotency_key(idempotency, task.owner, copy, due_ms)?;
+                let labels = LabelHash::all(task.tags.as_ref());
+                self.put_idempotency_key(idempotency, task.owner, copy, due_ms, labels)?;
             }
             return Ok(Reply::Triggered { id: copy, due_ms });
         }

@@ -21,7 +21,7 @@
 //!
 //! [`Waiter`]: boomerang_schema::rows::Waiter
 
-use boomerang_core::{Callback, ClientId, ItemId, Owner, Policy, Retry};
+use boomerang_core::{Callback, ClientId, ItemId, Owner, Policy, Retry, Tags};
 use boomerang_faults::Fault;
 use boomerang_schema::StoreError;
 use boomerang_schema::rows::schedules::TimetableCursor;
@@ -122,11 +122,12 @@ impl Shard<'_, '_> {
     }
 
     /// Adds a notification task in the slot of the job or run that has ended. `output` is the result
-    /// of the job or run, if a workflow step waits for it.
+    /// of the job or run, if a workflow step waits for it. The task gets the labels in `tags`, so
+    /// that it is erased with the job or run.
     pub(crate) fn add_notification(
         &mut self,
-        owner: Owner,
-        client: ClientId,
+        owner: (Owner, &ClientId),
+        tags: Option<&Tags>,
         notification: Notification,
         output: Bytes,
     ) -> Result<(), StoreError> {
@@ -140,8 +141,8 @@ impl Shard<'_, '_> {
         let callback = Callback::new(protocol, "waiter").expect("it is a valid name");
         let policy = Policy { callback, retry: Retry::default(), dead_letter: None };
         let kind = TaskKind::Notify(Box::new(notification));
-        let task = self.internal_task(id, (owner, &client), kind, policy, output);
-        self.add(id, &task)
+        let task = self.internal_task(id, owner, kind, policy, output);
+        self.add(id, &TaskRow { tags: tags.and_then(Tags::only_labels), ..task })
     }
 
     /// An unused task ID in the slot of `source`. Different seeds avoid repeated collisions.

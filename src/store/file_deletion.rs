@@ -51,7 +51,7 @@ pub(crate) struct FileDeleter {
 
 pub(crate) const DATA_EXTENSIONS: &[&str] = &["sst", "blob"];
 
-fn has_extension(path: &Path, extensions: &[&str]) -> bool {
+pub(crate) fn has_extension(path: &Path, extensions: &[&str]) -> bool {
     path.extension().is_some_and(|found| extensions.iter().any(|extension| found == *extension))
 }
 

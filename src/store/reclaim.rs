@@ -16,17 +16,21 @@
 //! compaction copies all live values to new blob files.
 
 use std::io;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::thread::JoinHandle;
-use std::time::{Duration, Instant, UNIX_EPOCH};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use boomerang_base::{critical, threads};
 use boomerang_core::locks::Mutex;
-use rocksdb::{BoundColumnFamily, CompactOptions, LiveFile, Range};
+use boomerang_schema::keys::Key;
+use rocksdb::{BoundColumnFamily, CompactOptions, LiveFile, Range, WriteOptions};
+use tokio::sync::oneshot;
 
 use crate::db::{Db, scan_options_until, state_family, state_property};
+use crate::file_deletion::{DATA_EXTENSIONS, has_extension};
 use crate::{blob, space};
 
 const MIB: u64 = 1024 * 1024;
@@ -96,7 +100,7 @@ enum Blobs {
 }
 
 #[derive(Debug, thiserror::Error)]
-enum ReclaimError {
+pub enum ReclaimError {
     #[error(
         "the live rows do not fit into the {} MiB that are free; delete more data, free some space \
          or enlarge the disk",
@@ -107,9 +111,16 @@ enum ReclaimError {
     Unfinished,
     #[error("the node is stopping")]
     Stopping,
+    #[error("a backup, a comparison or a snapshot for another node is still reading the old rows")]
+    InUse,
+    #[error("cannot list the database's files: {0}")]
+    List(#[from] io::Error),
     #[error(transparent)]
     Engine(#[from] rocksdb::Error),
 }
+
+/// The arguments of [`Reclaimer::rewrite`], and the sender for its result.
+type RewriteRequest = (SystemTime, oneshot::Sender<Result<Vec<PathBuf>, ReclaimError>>);
 
 /// Handle to the thread. Dropping it cancels any running compaction and joins the thread.
 pub struct Reclaimer {
@@ -126,6 +137,7 @@ struct Shared {
     needs_space: AtomicBool,
     is_stopping: AtomicBool,
     requested: Mutex<Option<CompactionProgress>>,
+    rewrite: Mutex<Option<RewriteRequest>>,
 }
 
 impl Reclaimer {
@@ -168,6 +180,19 @@ impl Reclaimer {
             *requested = Some(progress);
         }
         drop(requested);
+        self.wake();
+    }
+
+    /// Copies the state to new files, without the rows that were deleted before `deleted_at`.
+    /// Returns the old files, which RocksDB deletes once no read uses them.
+    pub async fn rewrite(&self, deleted_at: SystemTime) -> Result<Vec<PathBuf>, ReclaimError> {
+        let (sender, result) = oneshot::channel();
+        *self.shared.rewrite.lock() = Some((deleted_at, sender));
+        self.wake();
+        result.await.unwrap_or(Err(ReclaimError::Stopping))
+    }
+
+    fn wake(&self) {
         if let Some(thread) = &*self.thread.lock() {
             thread.thread().unpark();
         }
@@ -254,6 +279,7 @@ impl Shared {
             needs_space: AtomicBool::new(false),
             is_stopping: AtomicBool::new(false),
             requested: Mutex::new(None),
+            rewrite: Mutex::new(None),
         }
     }
 
@@ -263,6 +289,10 @@ impl Shared {
         while !self.is_stopping.load(Relaxed) {
             if self.requested.lock().as_ref().is_some_and(|progress| progress.is_running) {
                 self.compact_all();
+            }
+            let rewrite = self.rewrite.lock().take();
+            if let Some((deleted_at, result)) = rewrite {
+                let _ = result.send(self.rewrite_all(deleted_at));
             }
             self.check_if_due(&mut last);
             std::thread::park_timeout(POLL_INTERVAL);
@@ -280,6 +310,28 @@ impl Shared {
             progress.bytes_after = bytes_after;
             progress.error = result.err().map(|error| error.to_string());
         }
+    }
+
+    fn rewrite_all(&self, deleted_at: SystemTime) -> Result<Vec<PathBuf>, ReclaimError> {
+        if self.oldest_snapshot().is_some_and(|taken| taken <= deleted_at) {
+            return Err(ReclaimError::InUse);
+        }
+        let list = |is_wanted: fn(&PathBuf) -> bool| -> io::Result<Vec<PathBuf>> {
+            let paths = std::fs::read_dir(self.db.path())?.map(|entry| Ok(entry?.path()));
+            paths.filter(|path| path.as_ref().map_or(true, is_wanted)).collect()
+        };
+        self.db.flush_cf(&self.family())?;
+        let mut old_files = list(|path| has_extension(path, DATA_EXTENSIONS))?;
+        self.compact(Blobs::Rewrite, self.free_bytes())?;
+        // The manifest still lists the old files' keys. Any flush replaces it.
+        old_files.extend(list(|path| {
+            path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"MANIFEST"))
+        })?);
+        let mut options = WriteOptions::default();
+        options.disable_wal(true);
+        self.db.put_cf_opt(&self.family(), &*Key::node_opened(), [], &options)?;
+        self.db.flush_cf(&self.family())?;
+        Ok(old_files)
     }
 
     fn check_if_due(&self, last: &mut LastCheck) {
@@ -535,8 +587,14 @@ impl Shared {
     /// Whether something like a backup keeps dead rows readable, so that a compaction would keep
     /// them too.
     fn has_old_snapshot(&self) -> bool {
-        let taken = Duration::from_secs(self.property("rocksdb.oldest-snapshot-time"));
-        !taken.is_zero() && (UNIX_EPOCH + taken).elapsed().is_ok_and(|age| age > SNAPSHOT_AGE_MAX)
+        let age = self.oldest_snapshot().and_then(|taken| taken.elapsed().ok());
+        age.is_some_and(|age| age > SNAPSHOT_AGE_MAX)
+    }
+
+    /// When the oldest snapshot was taken, rounded down to a second.
+    fn oldest_snapshot(&self) -> Option<SystemTime> {
+        let seconds = self.property("rocksdb.oldest-snapshot-time");
+        (seconds > 0).then(|| UNIX_EPOCH + Duration::from_secs(seconds))
     }
 
     /// Size of the files that are being written or freed.

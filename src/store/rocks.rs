@@ -73,9 +73,11 @@ const BYTES_PER_SYNC: u64 = MIB as u64;
 /// default it rotates only at startup.
 const INFO_LOG_BYTES: usize = MIB;
 const INFO_LOGS_RETAINED: usize = 8;
-/// Size at which RocksDB rewrites the manifest to list only live files. Startup reads the whole
-/// manifest, and the default limit is 1 GiB.
-const MANIFEST_BYTES: usize = 4 * MIB;
+/// Makes RocksDB rewrite its manifest at every change. The manifest has the first and last key of
+/// each file that it has ever listed, and a key may be erased data. The Rust bindings cannot request
+/// a single rewrite.
+const MANIFEST_OPTIONS: &str =
+    "max_manifest_file_size=1;max_manifest_space_amp_pct=0;manifest_preallocation_size=0";
 /// Refill period of the compaction rate limiter.
 const RATE_PERIOD_US: i64 = 100_000;
 /// While rate-limited, one in this many requests serves a compaction ahead of waiting flushes.
@@ -832,7 +834,8 @@ fn start_compaction_threads(limits: StoreLimits) {
 
 fn database_options(limits: StoreLimits) -> Options {
     start_compaction_threads(limits);
-    let mut options = Options::default();
+    let options = Options::default().get_options_from_string(MANIFEST_OPTIONS);
+    let mut options = options.expect("the options are valid");
     let buffers =
         WriteBufferManager::new_write_buffer_manager(limits.write_buffers_bytes_max, false);
     options.set_write_buffer_manager(&buffers);
@@ -844,7 +847,6 @@ fn database_options(limits: StoreLimits) -> Options {
     options.set_bytes_per_sync(BYTES_PER_SYNC);
     options.set_max_log_file_size(INFO_LOG_BYTES);
     options.set_keep_log_file_num(INFO_LOGS_RETAINED);
-    options.set_max_manifest_file_size(MANIFEST_BYTES);
     // Do not wake an idle node to write statistics that are never read.
     options.set_stats_dump_period_sec(0);
     options.set_stats_persist_period_sec(0);

@@ -123,6 +123,10 @@ def create_cluster(directory):
             flushed = populate(nodes[0], "flushed")
             nodes[0].boomtool("cluster", "rebalance", "--shards", "3")
             wait_until_replicated(nodes[0])
+            # A later release must finish this erasure.
+            nodes[0].call("PUT", "namespaces/erasing", {})
+            nodes[0].call("POST", "erasures", {"namespace": "erasing", "label": "customer=42"})
+            nodes[0].wait_for("erasures", {"erasures": [{"shards_done": 3}]})
             shut_down(nodes)
         with running(data, 0, etcd) as nodes:
             wait_until_replicated(nodes[0])
@@ -130,8 +134,10 @@ def create_cluster(directory):
             # Node 3 misses the last entries, so a later release must replicate them.
             nodes[0].boomtool("cluster", "transfer-leaders", "3")
             nodes[2].kill()
-            for _ in range(6):
-                flushed.paths.append(flushed.task(delay="30d"))
+            nodes[0].call("PUT", "namespaces/late", {})
+            # The keys spread the tasks over all shards.
+            for number in range(16):
+                flushed.paths.append(flushed.task(delay="30d", key=f"late-{number}"))
             return snapshot(nodes[0], [flushed]) | {"etcd": etcd.dump()}
 
 

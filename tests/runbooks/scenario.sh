@@ -206,6 +206,10 @@ run 'Remove an abusive tenant'
 wait_until has_clients '[]'
 check_cluster
 
+run 'Erase data'
+boomtool namespace list --json | jq -se 'all(.name != "trial")'
+check_cluster
+
 destroy 3 node-3/data
 run 'Replace a node'
 check_cluster verified

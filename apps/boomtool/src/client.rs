@@ -11,7 +11,7 @@ use super::args::client::{
 };
 use super::display::{due_text, join, non_empty, retry_text, row};
 use super::output::{merged, note};
-use super::{Context, ToolError};
+use super::{Context, ToolError, erasure};
 use boomerang_cli::Progress;
 use boomerang_client::Code;
 use boomerang_client::api::{Span, Timestamp};
@@ -162,6 +162,8 @@ pub(super) async fn run_namespace(
     match command {
         NamespaceCommand::Suspend { name } => set_suspended(name, true, "suspended").await,
         NamespaceCommand::Resume { name } => set_suspended(name, false, "resumed").await,
+        NamespaceCommand::Erase(args) => erasure::erase(args, &client, context).await,
+        NamespaceCommand::Erasures => erasure::list(&client, context).await,
         NamespaceCommand::Add {
             name,
             note,

@@ -245,7 +245,7 @@ fn verdict_text(verdict: &ReplicaComparison) -> String {
     }
 }
 
-fn pluralize(count: u64, noun: &str) -> String {
+pub(super) fn pluralize(count: u64, noun: &str) -> String {
     if count == 1 { format!("1 {noun}") } else { format!("{count} {noun}s") }
 }
 
@@ -694,10 +694,10 @@ fn remaining_slots(status: &RebalanceStatus) -> Option<Remaining> {
 }
 
 /// What an operation in the cluster has yet to do.
-struct Remaining {
+pub(super) struct Remaining {
     /// In any unit. The share that is done refers to the largest value that the command has seen.
-    work: Option<u64>,
-    detail: String,
+    pub work: Option<u64>,
+    pub detail: String,
 }
 
 impl Remaining {
@@ -707,7 +707,7 @@ impl Remaining {
 }
 
 /// Calls `poll` repeatedly until it returns `None`, and shows the progress meanwhile.
-async fn poll_until_done(
+pub(super) async fn poll_until_done(
     action: &str,
     poll: impl AsyncFn() -> Result<Option<Remaining>, ClientError>,
 ) -> Result<(), ToolError> {
@@ -963,6 +963,8 @@ mod tests {
                 Action::Settings(_)
                 | Action::Load(_)
                 | Action::SecretsKey(_)
+                | Action::Erase(_)
+                | Action::Erasures(_)
                 | Action::Reseal(_) => rejection("unexpected request"),
                 Action::ResumeDelivery(_) | Action::CountOverdue(_) | Action::SkipEntry(_) => {
                     rejection("unexpected request")

@@ -23,6 +23,7 @@ mod destination;
 mod details;
 mod display;
 mod dlq;
+mod erasure;
 mod events;
 mod job;
 mod listen;

@@ -10,10 +10,11 @@ use boomerang_wire::proto::cluster_response::Body;
 use boomerang_wire::proto::{
     CancelRebalance, ClockRepair, ClusterGroupsRequest, ClusterNodes, ClusterNodesRequest,
     ClusterRequest, ClusterVerifyRequest, CompactNode, CompactionProgress, CountOverdue,
-    DeliveryResumed, DrainNode, MoveReplica, OkToStop, OverdueCounts, OverduePosition, RaftGroups,
-    Rebalance, RebalanceStatus, RebalanceStatusRequest, RepairClock, ReplicaComparison,
-    ResealSecrets, ResumeDelivery, SecretsKeyRequest, SecretsKeyStatus, SecretsResealed, SkipEntry,
-    SkippedEntry, StopCheck, TransferLeaders, UpgradeClusterRequest, resume_delivery::Overdue,
+    DeliveryResumed, DrainNode, Erasure, ErasuresRequest, MoveReplica, OkToStop, OverdueCounts,
+    OverduePosition, RaftGroups, Rebalance, RebalanceStatus, RebalanceStatusRequest, RepairClock,
+    ReplicaComparison, ResealSecrets, ResumeDelivery, SecretsKeyRequest, SecretsKeyStatus,
+    SecretsResealed, SkipEntry, SkippedEntry, StartErasure, StopCheck, TransferLeaders,
+    UpgradeClusterRequest, resume_delivery::Overdue,
 };
 
 /// Extracts one variant from the body of a cluster response.
@@ -124,6 +125,17 @@ impl Client {
     pub async fn ok_to_stop_zone(&self, zone: &str) -> Result<StopCheck, ClientError> {
         let request = OkToStop { zone: zone.to_owned(), ..Default::default() };
         body!(self.cluster_request(Action::OkToStop(request)).await?, StopCheck)
+    }
+
+    /// Starts to erase a namespace, or everything with a label. The cluster completes it.
+    pub async fn start_erasure(&self, request: StartErasure) -> Result<Erasure, ClientError> {
+        body!(self.cluster_request(Action::Erase(request)).await?, Erasure)
+    }
+
+    /// Lists the unfinished and the latest erasures, newest first.
+    pub async fn erasures(&self) -> Result<Vec<Erasure>, ClientError> {
+        let body = self.cluster_request(Action::Erasures(ErasuresRequest {})).await?;
+        body!(body, Erasures).map(|list| list.erasures)
     }
 
     /// Tells how far a rotation of the `--secrets-key-file` key is.

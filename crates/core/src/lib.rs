@@ -87,7 +87,7 @@ pub use recurrence::{Missed, Recurrence};
 pub use role::{Grants, Permission, PermissionExtent, Role, RoleScope, Roles, ScopedRole};
 pub use run_ref::{RunRef, run_placement_hash, run_placement_text};
 pub use slot::{GroupId, SHARDS_MAX, SLOTS, ShardId, Slot, SlotMove, SlotRange, SlotSet, Slots};
-pub use tags::Tags;
+pub use tags::{LabelHash, Tags};
 pub use timetable::Timetable;
 
 /// Unix time in milliseconds, as assigned by a shard's leader.

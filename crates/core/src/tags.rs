@@ -16,6 +16,24 @@ pub struct Tags {
     pub key: Option<String>,
 }
 
+/// Stands for a label in rows that must be erased with their item, but do not store its labels.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LabelHash(pub [u8; 8]);
+
+impl LabelHash {
+    /// The hash of the label `key=value`.
+    pub fn new(key: &str, value: &str) -> Self {
+        let IdempotencyHash(hash) = IdempotencyHash::of(&[key.as_bytes(), b"=", value.as_bytes()]);
+        Self(*hash.first_chunk().expect("8 of 16 bytes"))
+    }
+
+    /// The hash of each label in `tags`.
+    pub fn all(tags: Option<&Tags>) -> Vec<Self> {
+        let labels = tags.into_iter().flat_map(Tags::labels);
+        labels.map(|(key, value)| Self::new(key, value)).collect()
+    }
+}
+
 impl Tags {
     /// Maximum number of labels.
     pub const LABELS_MAX: usize = 16;
@@ -60,6 +78,11 @@ impl Tags {
     /// The tags for a copy of the task, which does not hold the key. `None` if they would be empty.
     pub fn without_key(self) -> Option<Self> {
         Some(Self { key: None, ..self }).filter(|tags| !tags.is_empty())
+    }
+
+    /// The labels without the name and key. `None` if there are none.
+    pub fn only_labels(&self) -> Option<Self> {
+        (!self.labels.is_empty()).then(|| Self { labels: self.labels.clone(), ..Self::default() })
     }
 
     /// The name that the client gave the task, if any.

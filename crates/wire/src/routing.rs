@@ -61,8 +61,12 @@ impl Target {
     pub(crate) fn for_cluster(request: &proto::ClusterRequest) -> Self {
         use proto::cluster_request::Action;
         let (group, access) = match &request.action {
-            Some(Action::Rebalance(_) | Action::CancelRebalance(_)) => return Self::SYSTEM_WRITE,
-            Some(Action::RebalanceStatus(_) | Action::SecretsKey(_)) => return Self::SYSTEM_READ,
+            Some(Action::Rebalance(_) | Action::CancelRebalance(_) | Action::Erase(_)) => {
+                return Self::SYSTEM_WRITE;
+            }
+            Some(Action::RebalanceStatus(_) | Action::SecretsKey(_) | Action::Erasures(_)) => {
+                return Self::SYSTEM_READ;
+            }
             Some(Action::RepairClock(repair)) => (repair.group, Access::Write),
             Some(Action::Reseal(reseal)) => (reseal.group, Access::Write),
             Some(Action::ResumeDelivery(resume)) => (resume.group, Access::Write),

@@ -492,6 +492,7 @@ impl Client {
             }
             ProposeError::NotLeader { .. }
             | ProposeError::Overloaded { .. }
+            | ProposeError::Erasing
             | ProposeError::UpgradeRequired(_) => Completion::Fail(error.to_string()),
         });
     }

@@ -2602,6 +2602,31 @@ export interface paths {
         patch?: never;
         trace?: never;
     };
+    "/v1/erasures": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /**
+         * List erasures
+         * @description Returns all unfinished erasures, and the last 100 others.
+         */
+        get: operations["list_erasures"];
+        put?: never;
+        /**
+         * Erase a namespace, or everything with a label
+         * @description This cannot be stopped or undone. `GET /v1/erasures` shows when the data is gone from the disks
+         *     of all nodes. Set `dry_run` to count first.
+         */
+        post: operations["start_erasure"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
     "/v1/cluster/rebalance/cancel": {
         parameters: {
             query?: never;
@@ -3690,6 +3715,85 @@ export interface components {
         };
         /** @description A duration with a unit, such as `90s`, `2h30m` or `3 days` */
         Duration: string;
+        /** @description The numbers of erased objects. */
+        ErasedCounts: {
+            /**
+             * Format: int64
+             * @description Unfinished tasks, including schedules.
+             */
+            tasks: number;
+            /**
+             * Format: int64
+             * @description Jobs in any state, including those that are dead letters.
+             */
+            jobs: number;
+            /**
+             * Format: int64
+             * @description Workflow runs in any state.
+             */
+            runs: number;
+            /**
+             * Format: int64
+             * @description The dead letters of tasks.
+             */
+            dead_letters: number;
+            /**
+             * Format: int64
+             * @description Entries of the task history and records of the history feed.
+             */
+            history_entries: number;
+            /**
+             * Format: int64
+             * @description Idempotency keys that are stored apart from their items.
+             */
+            idempotency_keys: number;
+            /**
+             * Format: int64
+             * @description Clients that had roles only in the namespace.
+             */
+            clients: number;
+            /**
+             * Format: int64
+             * @description Queues, workflows, destinations and date lists.
+             */
+            definitions: number;
+        };
+        /** @description The progress of an erasure. It does not include the label, which is erased too. */
+        Erasure: {
+            /** @description Identifies the erasure, also in the audit log. */
+            id: string;
+            /** @description The namespace's name. */
+            namespace: string;
+            /** @description Whether it erases the whole namespace, rather than a label. */
+            all: boolean;
+            /** @description Whether it only counts. */
+            dry_run: boolean;
+            /** @description The current stage. One of `scanning`, `cleaning`, `done`. */
+            state: string;
+            /** @description The client that started it. */
+            client: string;
+            started?: components["schemas"]["Timestamp"] | null;
+            updated?: components["schemas"]["Timestamp"] | null;
+            /** @description What it has erased or counted so far. A failover can make the counts too low. */
+            counts: components["schemas"]["ErasedCounts"];
+            /**
+             * Format: int32
+             * @description The number of shards that have been searched, including the system shard.
+             */
+            shards_done: number;
+            /**
+             * Format: int32
+             * @description The number of shards, including the system shard.
+             */
+            shards: number;
+            /** @description What it is waiting for, such as a node that is down. */
+            waiting_for?: string;
+        };
+        /** @description The result of an `ErasuresRequest`. */
+        Erasures: {
+            /** @description Newest first. */
+            erasures: components["schemas"]["Erasure"][];
+        };
         /** @description An event concerning a task, job, workflow run, worker, shard or node. */
         Event: {
             /** @description Event ID. Pass it as a cursor to resume a list or stream after this event. */
@@ -4800,6 +4904,30 @@ export interface components {
             } | null;
             credentials?: components["schemas"]["BrokerCredentials"] | null;
             tls?: components["schemas"]["BrokerTls"] | null;
+        };
+        /**
+         * @description What to erase.
+         * @example {
+         *       "dry_run": true,
+         *       "label": "customer=42",
+         *       "namespace": "default"
+         *     }
+         */
+        NewErasure: {
+            /** @description The namespace's name. */
+            namespace: string;
+            /**
+             * @description Erases the tasks, jobs and runs with this label, and all that they have left behind. Has the
+             *     form `key=value`.
+             */
+            label?: string | null;
+            /**
+             * @description Erases the whole namespace, including its settings and the clients that have roles only
+             *     there. Required without `label`.
+             */
+            all?: boolean;
+            /** @description Only counts what would be erased. */
+            dry_run?: boolean;
         };
         /**
          * @description A job to create: a command, a container, a handler call, or only a payload.
@@ -15054,6 +15182,88 @@ export interface operations {
                 };
                 content: {
                     "application/json": components["schemas"]["ClusterLoad"];
+                };
+            };
+            307: components["responses"]["TemporaryRedirect"];
+            400: components["responses"]["BadRequest"];
+            401: components["responses"]["Unauthorized"];
+            403: components["responses"]["Forbidden"];
+            404: components["responses"]["NotFound"];
+            409: components["responses"]["Conflict"];
+            413: components["responses"]["ContentTooLarge"];
+            415: components["responses"]["UnsupportedMediaType"];
+            429: components["responses"]["TooManyRequests"];
+            503: components["responses"]["ServiceUnavailable"];
+            504: components["responses"]["GatewayTimeout"];
+        };
+    };
+    list_erasures: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description The erasures, newest first */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Erasures"];
+                };
+            };
+            307: components["responses"]["TemporaryRedirect"];
+            400: components["responses"]["BadRequest"];
+            401: components["responses"]["Unauthorized"];
+            403: components["responses"]["Forbidden"];
+            404: components["responses"]["NotFound"];
+            409: components["responses"]["Conflict"];
+            413: components["responses"]["ContentTooLarge"];
+            415: components["responses"]["UnsupportedMediaType"];
+            429: components["responses"]["TooManyRequests"];
+            503: components["responses"]["ServiceUnavailable"];
+            504: components["responses"]["GatewayTimeout"];
+        };
+    };
+    start_erasure: {
+        parameters: {
+            query?: {
+                /**
+                 * @description Namespace to use. If omitted: the namespace `default` if the client has a role in it,
+                 *     otherwise the oldest namespace in which the client has a role. Can also be set with the
+                 *     `Boomerang-Namespace` header
+                 * @example default
+                 */
+                namespace?: string;
+            };
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["NewErasure"];
+            };
+        };
+        responses: {
+            /** @description The erasure, which continues in the cluster */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Erasure"];
                 };
             };
             307: components["responses"]["TemporaryRedirect"];

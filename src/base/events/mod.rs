@@ -279,6 +279,12 @@ impl Default for Events {
 }
 
 impl Events {
+    /// Forgets a namespace's events, because they may describe erased items.
+    pub fn clear(&self, namespace: NamespaceId) {
+        let mut ring = self.ring.lock();
+        ring.bytes -= ring.buffers.remove(&Some(namespace)).map_or(0, |buffer| buffer.bytes);
+    }
+
     pub fn set_capacity(&self, bytes: usize) {
         self.ring.lock().bytes_max = bytes;
     }

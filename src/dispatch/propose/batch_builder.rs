@@ -78,10 +78,10 @@ impl Entry {
                     if let Some(id) = held_task.filter(|_| reply != Reply::Cancelled) {
                         tracker.release(group, term, id);
                     }
-                    on_reply(if reply == Reply::WrongShard {
-                        Err(slot_migrating())
-                    } else {
-                        Ok(reply)
+                    on_reply(match reply {
+                        Reply::WrongShard => Err(slot_migrating()),
+                        Reply::Erasing => Err(ProposeError::Erasing),
+                        reply => Ok(reply),
                     });
                 }
                 for on_reply in watermark_callbacks {

@@ -118,6 +118,8 @@ pub enum ProposeError {
          upgrade all nodes, then run `boomtool cluster upgrade`"
     )]
     UpgradeRequired(u8),
+    #[error("the namespace, or one of these labels, is being erased; nothing was stored")]
+    Erasing,
 }
 
 pub type ReplyCallback = Box<dyn FnOnce(Result<Reply, ProposeError>) + Send>;
@@ -231,7 +233,7 @@ impl Proposal {
             }
             Proposal::Edit { change: Change { payload: Some(payload), .. }, .. } => payload.len(),
             Proposal::Plain(Request::Job(request)) => request.bytes(),
-            Proposal::Plain(Request::EndRequest(_, Some(response))) => response.len(),
+            Proposal::Plain(Request::EndRequest(.., Some(response))) => response.len(),
             Proposal::Plain(Request::Wait(request)) => size_of_val(request.tasks()),
             Proposal::Pause { note: Some(note), .. } => note.len(),
             Proposal::Plain(Request::Administer(administer)) => match &administer.action {
@@ -253,6 +255,8 @@ impl Proposal {
             }
             // It rewrites a page of rows, and so gets an entry of its own.
             Proposal::Plain(Request::Reseal(_)) => BYTES_PER_ENTRY_MAX,
+            // It deletes a page of items, so an entry has at most one.
+            Proposal::Plain(Request::Erase(_)) => BYTES_PER_ENTRY_MAX / 2,
             // The IDs of the child tasks, plus the data needed to create them.
             Proposal::Backfill { timetable, .. } => {
                 CHILD_TASKS_MAX * BACKFILLED_BYTES
@@ -303,9 +307,11 @@ impl Proposal {
                 | Request::Wait(_)
                 | Request::SettleOverdue(_) => false,
                 // Requests that free space are admitted until the disk is full.
-                Request::Purge(_) | Request::Expire(_) | Request::Prune(_) | Request::Bulk(..) => {
-                    is_full
-                }
+                Request::Purge(_)
+                | Request::Expire(_)
+                | Request::Prune(_)
+                | Request::Bulk(..)
+                | Request::Erase(_) => is_full,
                 Request::LogOut(..)
                 | Request::Feed(_)
                 | Request::HistoryFull(_)
@@ -319,7 +325,9 @@ impl Proposal {
                     is_full
                         || !matches!(
                             change.action,
-                            AdminAction::Suspend(..) | AdminAction::CancelRebalance
+                            AdminAction::Suspend(..)
+                                | AdminAction::StartErasure(_)
+                                | AdminAction::CancelRebalance
                         )
                 }
                 // A low disk lets no copy begin or scan. The slots may have no owner until the

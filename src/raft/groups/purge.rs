@@ -35,10 +35,8 @@ impl Groups {
         let lagging_age_max = lagging_retention.age_max(segments);
         for group in groups {
             let expired = group.purge_index(age_max, lagging_age_max);
-            if let Some(up_to) = expired.max(group.unneeded_index())
-                && let Err(error) = group.raft.trigger().purge_log(up_to).await
-            {
-                tracing::debug!(shard = %group.id, %error, "failed to purge Raft log, will retry");
+            if let Some(up_to) = expired.max(group.unneeded_index()) {
+                group.purge_through(up_to).await;
             }
         }
     }
@@ -49,14 +47,29 @@ impl Group {
     fn unneeded_index(&self) -> Option<u64> {
         let last_old =
             self.segments.lock().last_index_older_than(APPLIED_RETENTION, Instant::now())?;
+        let applied_by_others = self.applied_by_others();
+        let metrics = self.metrics();
+        let up_to = last_old.min(metrics.snapshot?.index).min(applied_by_others);
+        (up_to > metrics.purged.map_or(0, |id| id.index)).then_some(up_to)
+    }
+
+    /// The highest index that all other members have reported as applied.
+    pub fn applied_by_others(&self) -> u64 {
         let metrics = self.metrics();
         let reported = self.reported_applied.lock();
         let members = metrics.membership_config.nodes();
         let others = members.filter(|(replica, _)| **replica != self.replica);
         let applied =
             others.map(|(_, member)| reported.get(&member.node_id).map_or(0, |(index, _)| *index));
-        let up_to = applied.fold(last_old.min(metrics.snapshot?.index), u64::min);
-        (up_to > metrics.purged.map_or(0, |id| id.index)).then_some(up_to)
+        applied.min().unwrap_or(u64::MAX)
+    }
+
+    /// Asks for the entries up to `index` to be purged, even if a member that lacks them then needs
+    /// a snapshot. It covers only entries whose state is durable, so repeat it until they are gone.
+    pub async fn purge_through(&self, index: u64) {
+        if let Err(error) = self.raft.trigger().purge_log(index).await {
+            tracing::debug!(shard = %self.id, %error, "failed to purge Raft log, will retry");
+        }
     }
 
     /// Returns the index up to which the log can be purged, or `None` if there is nothing new to

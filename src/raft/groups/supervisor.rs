@@ -3,7 +3,7 @@
 //! - *Snapshot marker*: after RocksDB has flushed the state, it tells each group the last log index
 //!   whose state is durable. openraft treats this index, the marker, as its latest snapshot.
 //! - *Log purging*: it purges entries below the marker that no longer need to be retained (see
-//!   [`super::purge`]). Nothing else triggers a purge.
+//!   [`super::purge`]). Only an erasure purges more.
 //! - *Cache tuning*: it adapts the store's cache size and compaction settings to the recent
 //!   workload.
 //! - *Flushing*: it flushes state that has been in memory for too long, which limits log replay

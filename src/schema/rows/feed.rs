@@ -49,7 +49,8 @@ impl FeedPosition {
     }
 }
 
-/// One namespace's feed in one shard. The row is never deleted, so that no position is reused.
+/// One namespace's feed in one shard. The row stays as long as its namespace, so that no position
+/// is reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FeedRow {
     /// Still apply to the remaining entries while the feed is disabled.

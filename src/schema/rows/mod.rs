@@ -3,6 +3,7 @@
 //! only at the end.
 
 pub mod destinations;
+pub mod erasure;
 pub mod feed;
 pub mod job_steps;
 pub mod jobs;
@@ -22,8 +23,8 @@ use std::net::IpAddr;
 use boomerang_core::timetable::Overlap;
 use boomerang_core::{
     ClientId, ClientLimits, ClientNumber, DeadLetterId, DestinationName, Failure, Grants, Headers,
-    IdempotencyHash, InstantMs, ItemId, NamespaceId, Outcome, Owner, Policy, PolicyId, Protocol,
-    Quota, Recurrence, Roles, ShardId, Slot, SlotMove, SlotRange, SlotSet, Slots, Tags,
+    IdempotencyHash, InstantMs, ItemId, LabelHash, NamespaceId, Outcome, Owner, Policy, PolicyId,
+    Protocol, Quota, Recurrence, Roles, ShardId, Slot, SlotMove, SlotRange, SlotSet, Slots, Tags,
 };
 use boomerang_faults::Fault;
 use bytes::Bytes;
@@ -616,6 +617,8 @@ pub struct BulkSpec {
     pub resource: BulkResource,
     /// The encoded list request of `resource`, from `proto/client.proto`.
     pub filter: Bytes,
+    /// The labels in `filter`, whose erasure deletes the change.
+    pub labels: Vec<LabelHash>,
     pub dry_run: bool,
 }
 
@@ -727,7 +730,7 @@ impl UsageRow {
 }
 
 /// The result of a create request with an idempotency key, retained until the key expires.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IdempotencyRow {
     pub owner: Owner,
     pub id: ItemId,
@@ -735,6 +738,8 @@ pub struct IdempotencyRow {
     pub expires_ms: InstantMs,
     /// Hash of the create request. `None` if the key belongs to a request to trigger a task.
     pub request_hash: Option<RequestHash>,
+    /// The labels in the request.
+    pub labels: Vec<LabelHash>,
 }
 
 /// Detects whether a repeated request is identical to the original.
@@ -787,6 +792,8 @@ pub struct HistoryRow {
     pub failed_attempts: Vec<FailedAttempt>,
     /// Set in the row with which the task finished. A retry of the task clears it.
     pub finished: Option<Box<FinishedTask>>,
+    /// The task's labels.
+    pub labels: Vec<LabelHash>,
 }
 
 /// A schedule's last outcomes, oldest first, including those of the definitions that it replaced.
@@ -889,6 +896,8 @@ pub struct ShardMetaRow {
     pub job_id_max: Option<ItemId>,
     /// The last period in which a [`requests::RequestRow`] was written.
     pub request_period: u64,
+    /// Whether the shard's [`erasure::ErasingRow`] selects anything.
+    pub is_erasing: bool,
     pub test_field: TestField,
 }
 
@@ -994,6 +1003,11 @@ impl SlotsRow {
     pub fn initial(slots: &Slots, shards: u16) -> Self {
         let ranges = slots.ranges().iter().map(|range| (range.first, range.shard)).collect();
         Self { shards, ranges, last_migration: 0, migration: None, rebalance_slots: None }
+    }
+
+    /// Whether rows are moving between shards, or are about to.
+    pub fn is_rebalancing(&self) -> bool {
+        self.rebalance_slots.is_some() || self.migration.is_some()
     }
 
     pub fn slots(&self) -> Result<Slots, StoreError> {

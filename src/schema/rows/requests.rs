@@ -1,6 +1,6 @@
 //! What a shard remembers of a request that has a request ID.
 
-use boomerang_core::{Fence, InstantMs, ItemId};
+use boomerang_core::{Fence, InstantMs, ItemId, NamespaceId};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
@@ -12,8 +12,8 @@ pub const REQUEST_PERIOD_MS: InstantMs = 5 * 60_000;
 pub enum RequestRow {
     /// A leader has begun to execute a state change.
     Begun,
-    /// The encoded response to a state change.
-    Answered(Bytes),
+    /// The encoded response to a state change in this namespace. Empty if it was not kept.
+    Answered(NamespaceId, Bytes),
     /// The jobs that a claim has leased from one partition. The claim can lease no others.
     Claimed {
         token: Fence,

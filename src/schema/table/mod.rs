@@ -9,6 +9,8 @@
 //!   queue can be in one slot, whereas tasks and runs are spread over all.
 //! - History is bucketed by hour, so expiring an hour takes one range deletion.
 //!
+//! A new kind also needs a rule in `src/shard/erase/rules.rs`, which says how it is erased.
+//!
 //! Every row that a tenant can create needs a bound per namespace:
 //!
 //! | Rows | Bound |
@@ -46,6 +48,7 @@ use crate::keys::parking::DestinationId;
 use crate::keys::workflows::StepRef;
 use crate::keys::{HistoryId, Key, KeyRange, RowKey, TagKind};
 use crate::rows::destinations::*;
+use crate::rows::erasure::{ErasingRow, ErasuresRow};
 use crate::rows::feed::*;
 use crate::rows::job_steps::{JobStepRow, RemovedStepsRow};
 use crate::rows::jobs::*;
@@ -197,6 +200,11 @@ rows! {
     /// Stored only for limits below one attempt per second.
     RateGrant [106] in SYSTEM: rate_grant(destination: DestinationId)
         -> (InstantMs, TokenRequest), SCAN;
+
+    // Erasures.
+
+    Erasures [8, 9] in SYSTEM: erasures() -> ErasuresRow, POINT | CACHED;
+    Erasing [8, 10]: erasing() -> ErasingRow, POINT | CACHED;
 
     // The calendar: time zones and date lists.
 

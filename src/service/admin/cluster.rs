@@ -40,7 +40,7 @@ use data_encoding::HEXLOWER;
 use super::repair_clock::repair;
 use super::resume::{count_overdue, resume};
 use super::stopped::skip;
-use super::{administer, sealing_key};
+use super::{administer, erasure, sealing_key};
 use crate::Service;
 use crate::audit::{caller_entry, record};
 use crate::auth::sessions::Session;
@@ -110,6 +110,10 @@ async fn handle(
                 sealing_key::reseal(&service.node, session, group, params.cursor).await?;
             Ok(Some(Body::Resealed(resealed)))
         }
+        Some(Action::Erase(params)) => {
+            Ok(Some(Body::Erasure(erasure::start(service, session, params).await?)))
+        }
+        Some(Action::Erasures(_)) => Ok(Some(Body::Erasures(erasure::list(service)?))),
         Some(Action::Verify(params)) => {
             let group = parse_group(&service.node, params.group)?;
             let from = HEXLOWER.decode(params.cursor.as_bytes()).map_err(|_| {

@@ -6,6 +6,7 @@ pub mod alarms;
 pub(crate) mod clients;
 pub(crate) mod cluster;
 pub(crate) mod destinations;
+pub(crate) mod erasure;
 pub(crate) mod keys;
 pub(crate) mod list_audit;
 pub(crate) mod liveness;
@@ -79,6 +80,7 @@ pub(crate) async fn administer(
         | AdminAction::PutFeed(..)
         | AdminAction::PutQuota(..)
         | AdminAction::Calendar(_) => Problem::new(Code::NotFound, "resource not found"),
+        AdminAction::StartErasure(new) => unknown_namespace(&new.namespace),
         AdminAction::PutSealing(..) => unreachable!("only nodes propose sealing keys"),
     };
     // Revocations are not throttled. They must always work, and are possible only as often as

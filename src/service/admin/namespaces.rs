@@ -47,8 +47,8 @@ pub(crate) async fn put(
     }
     if existing.len() >= NAMESPACES_MAX && !existing.contains_key(&name) {
         let text = format!(
-            "the limit of {NAMESPACES_MAX} namespaces is reached and none can be removed; use \
-             labels to group tasks"
+            "the limit of {NAMESPACES_MAX} namespaces is reached; erase one, or use labels to \
+             group tasks"
         );
         return Err(Problem::new(Code::LimitReached, text));
     }
@@ -64,8 +64,9 @@ pub(crate) async fn put(
         _ => note,
     };
     if !only_suspends {
-        let change = AdminAction::PutNamespace(name.clone(), note.clone());
-        administer(node, session, change, "namespace.put", &name, note).await?;
+        let change = AdminAction::PutNamespace(name.clone(), note);
+        // The entry omits the note, because it outlasts an erasure of the namespace.
+        administer(node, session, change, "namespace.put", &name, "").await?;
     }
     if let Some(suspended) = suspended {
         let action = if suspended { "namespace.suspend" } else { "namespace.resume" };

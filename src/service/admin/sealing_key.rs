@@ -193,7 +193,7 @@ pub(crate) async fn reseal(
 ) -> Result<SecretsResealed, Problem> {
     // Rows that migrate to a shard that is already done would be missed.
     let slots = Key::slots().read(&node.store)?;
-    if slots.is_some_and(|row| row.rebalance_slots.is_some() || row.migration.is_some()) {
+    if slots.is_some_and(|row| row.is_rebalancing()) {
         let text = "slots are migrating between shards; retry after the rebalance";
         return Err(Problem::new(Code::Conflict, text));
     }

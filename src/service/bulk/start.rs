@@ -1,6 +1,6 @@
 //! Validates and stores a bulk change, which the [runner](crate::bulk::runner) then executes.
 
-use boomerang_core::{AccessScope, IdempotencyHash, Permission};
+use boomerang_core::{AccessScope, IdempotencyHash, LabelHash, Permission};
 use boomerang_schema::rows::{BulkAction, BulkResource, BulkSpec};
 use boomerang_shard::{BulkUpdate, Reply};
 use boomerang_wire::problems::Code;
@@ -98,7 +98,22 @@ fn build_spec(
         Some(Filter::Jobs(filter)) => (BulkResource::Jobs, builder.jobs(filter)?),
         Some(Filter::Runs(filter)) => (BulkResource::Runs, builder.runs(filter)?),
     };
-    Ok(BulkSpec { action, resource, filter: filter.into(), dry_run: request.dry_run })
+    let labels = label_hashes(request.filter.as_ref());
+    Ok(BulkSpec { action, resource, filter: filter.into(), labels, dry_run: request.dry_run })
+}
+
+fn label_hashes(filter: Option<&Filter>) -> Vec<LabelHash> {
+    let labels: &[String] = match filter {
+        None => &[],
+        Some(Filter::Tasks(filter)) => &filter.labels,
+        Some(Filter::DeadLetters(list)) => {
+            list.filter.as_ref().map_or(&[][..], |filter| &filter.labels)
+        }
+        Some(Filter::Jobs(filter)) => &filter.labels,
+        Some(Filter::Runs(filter)) => &filter.labels,
+    };
+    let pairs = labels.iter().filter_map(|label| label.split_once('='));
+    pairs.map(|(key, value)| LabelHash::new(key, value)).collect()
 }
 
 /// Validates a request's filter and encodes the list request that the runner sends.

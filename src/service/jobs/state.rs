@@ -92,6 +92,7 @@ pub(crate) fn rejection_to_problem(rejection: JobRejection, group: GroupId) -> P
             "a queue deletion is in progress; nothing was stored, retry the request",
             BUSY_RETRY_AFTER,
         ),
+        JobRejection::Erasing => ProposeError::Erasing.into(),
         JobRejection::OverQuota => Problem::new(Code::LimitReached, "quota exceeded"),
         JobRejection::TooManyCreatedQueues => Problem::new(
             Code::LimitReached,

@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use boomerang_core::GroupId;
 use boomerang_wire::peer::{
-    NotifyRequest, NotifyResponse, PartitionRequest, PartitionResponse, PlaceRunRequest,
-    PlaceRunResponse, RecordOutcomeRequest, RecordOutcomeResponse, ShardFeedRequest,
-    ShardFeedResponse,
+    EraseShardRequest, EraseShardResponse, NotifyRequest, NotifyResponse, PartitionRequest,
+    PartitionResponse, PlaceRunRequest, PlaceRunResponse, RecordOutcomeRequest,
+    RecordOutcomeResponse, ShardFeedRequest, ShardFeedResponse,
 };
 use boomerang_wire::proto::boomerang_envelope::Payload;
 use bytes::Bytes;
@@ -53,6 +53,12 @@ pub(crate) trait Executor: Send + Sync {
         session: Arc<Session>,
         request: ShardFeedRequest,
     ) -> Pending<ShardFeedResponse>;
+
+    fn erase_shard(
+        self: Arc<Self>,
+        session: Arc<Session>,
+        request: EraseShardRequest,
+    ) -> Pending<EraseShardResponse>;
 
     fn notify(
         self: Arc<Self>,

@@ -145,12 +145,24 @@ impl Node {
     /// Rejects the callers in a suspended namespace, except administrators of all namespaces. The
     /// error is temporary, so that workers keep running.
     pub(crate) fn check_suspension(&self, caller: &Caller) -> Result<(), Problem> {
-        if caller.admin_namespace().is_none_or(|id| !self.suspensions().contains(id)) {
+        if !self.suspensions().contains(caller.owner.namespace) {
+            return Ok(());
+        }
+        self.check_not_erased(caller)?;
+        if caller.admin_namespace().is_none() {
             return Ok(());
         }
         let name = self.directory.namespace_label(caller.owner.namespace);
         let text = format!("namespace '{name}' is suspended; the request was not executed");
         Err(Problem::overloaded(text, router::OPERATOR_RETRY))
+    }
+
+    /// Rejects every caller in an erased namespace.
+    pub(crate) fn check_not_erased(&self, caller: &Caller) -> Result<(), Problem> {
+        match self.suspensions().is_erased(caller.owner.namespace) {
+            true => Err(Problem::unauthorized("the session's namespace has been erased")),
+            false => Ok(()),
+        }
     }
 
     /// Fails once the node has shut down.

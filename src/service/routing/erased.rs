@@ -161,6 +161,8 @@ peer_requests! {
     PlaceRun(PlaceRunRequest) => PlaceRunResponse, place_run, place_run_effect, run_slot,
         unrecorded;
     ShardFeed(ShardFeedRequest) => ShardFeedResponse, shard_feed, idempotent, no_slot, unrecorded;
+    EraseShard(EraseShardRequest) => EraseShardResponse, erase_shard, idempotent, no_slot,
+        unrecorded;
     Notify(NotifyRequest) => NotifyResponse, notify, idempotent, notified_slot, unrecorded;
     RecordOutcome(RecordOutcomeRequest) => RecordOutcomeResponse, record_outcome, idempotent,
         no_slot, unrecorded;

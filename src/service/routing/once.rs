@@ -137,7 +137,7 @@ async fn execute_recorded<R: Forwardable>(
         Reply::Answered(stored) => {
             let stored = ForwardResponse::decode(stored).ok().and_then(|stored| stored.result);
             let response = stored.and_then(|stored| request.parse(stored));
-            return response.unwrap_or_else(|| Err(unknown_outcome("its response was too large")));
+            return response.unwrap_or_else(|| Err(unknown_outcome("its response was not kept")));
         }
         Reply::Exists if !may_restart => return Err(unknown_outcome("its leader failed")),
         reply => reply == Reply::Exists,
@@ -182,7 +182,9 @@ pub(crate) async fn record_outcome(
     let (Some(group), Ok(id)) = (group, request.request_id[..].try_into()) else {
         return Err(Problem::malformed("the request to record an outcome is malformed"));
     };
-    let end = Proposal::Plain(Request::EndRequest(IdempotencyHash(id), request.response));
+    let namespace = session.caller.owner.namespace;
+    let end =
+        Proposal::Plain(Request::EndRequest(IdempotencyHash(id), namespace, request.response));
     node.propose(session, GroupId(group), end).await.await?;
     Ok(RecordOutcomeResponse {})
 }

@@ -12,8 +12,8 @@ use std::sync::Arc;
 
 use boomerang_base::random;
 use boomerang_core::{
-    ClientNumber, Due, GroupId, Headers, IdempotencyHash, ItemId, Owner, SLOTS, Slot, Tags,
-    WorkflowName, run_placement_hash, run_placement_text,
+    ClientNumber, Due, GroupId, Headers, IdempotencyHash, ItemId, LabelHash, Owner, SLOTS, Slot,
+    Tags, WorkflowName, run_placement_hash, run_placement_text,
 };
 use boomerang_schema::codec;
 use boomerang_schema::keys::workflows::{app_key_hash, hash_fields};
@@ -453,7 +453,9 @@ pub(crate) async fn place_run(
             };
             let reserve = reserve.filter(|_| quota.is_ok());
             let waiter = waiter_of(&request)?;
-            let find = RunRequest::Find { owner, slot: target_slot, key, reserve, waiter };
+            let labels = request.labels.iter().map(|(key, value)| LabelHash::new(key, value));
+            let labels = labels.collect();
+            let find = RunRequest::Find { owner, slot: target_slot, key, reserve, labels, waiter };
             let group = service.node.slots().group_of(target_slot);
             let reply = propose(&service.node, session.caller.holder(), group, find).await?;
             if reply == RunReply::Done {

@@ -7,7 +7,8 @@
 //! 2. A position is never reused for another entry. After a *rollback* (a restore, or a recovery
 //!    from a lost quorum), the entries get a higher epoch.
 //! 3. A reader either gets a record, or a gap that covers the record's time. Disabled periods and
-//!    rollbacks are stored as entries, and [`read`] derives the gaps of deleted entries.
+//!    rollbacks are stored as entries, and [`read`] derives the gaps of deleted entries. Only an
+//!    erased record leaves no trace.
 //!
 //! Each shard has its own copy of the settings, so that no leader can miss records because its
 //! replica of the system shard lags. Readers store nothing here.
@@ -193,6 +194,17 @@ impl Shard<'_, '_> {
                 feed.bytes = feed.bytes.saturating_sub(bytes);
                 feed.deleted_ms = last_ms;
             }
+        })
+    }
+
+    pub(crate) fn erase_feed_entry(
+        &mut self,
+        key: &table::FeedEntry,
+        entry: &FeedEntryRow,
+    ) -> Result<(), StoreError> {
+        self.rows.delete(Key::feed_entry(self.group, key.namespace, key.position));
+        self.update_feed(key.namespace, |_, feed| {
+            feed.bytes = feed.bytes.saturating_sub(entry.bytes())
         })
     }
 

@@ -58,7 +58,7 @@ impl Shard<'_, '_> {
         Ok(true)
     }
 
-    pub(super) fn close_partition(
+    pub(crate) fn close_partition(
         &mut self,
         partition: Partition,
         version: u64,

@@ -132,6 +132,9 @@ impl Shard<'_, '_> {
             on_conflict,
             is_ordered,
         } = new_job;
+        if self.is_erasing(partition.namespace, Some(&spec.tags)) {
+            return Ok(Err(JobRejection::Erasing));
+        }
         let idempotency = KeyKind::Idempotency
             .hash_key(&spec.idempotency_key)
             .filter(|_| !Fault::SkipIdempotency.is_on())

@@ -32,6 +32,7 @@
 mod calls;
 mod concurrency_keys;
 pub(crate) mod deletion;
+mod erase;
 mod indexes;
 mod keys;
 mod leases;
@@ -532,6 +533,8 @@ pub enum JobRejection {
     TooManyCreatedQueues,
     /// The slot rejects the request's queue version because of a queue deletion. See [`deletion`].
     Closed,
+    /// One of the job's labels is being erased.
+    Erasing,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

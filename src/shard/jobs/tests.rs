@@ -24,6 +24,7 @@ use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, IteratorRandom};
 
 use super::*;
+use crate::tests::erasure::{Eraser, check_erasures};
 use crate::{Batch, Reply, Request};
 
 pub(super) const OWNER: Owner = Owner { client: ClientNumber(2), namespace: NamespaceId(3) };
@@ -586,6 +587,24 @@ fn random_logs_keep_invariants_replay_identically_and_leak_no_rows() {
         let row: PartitionRow = decode(row).unwrap();
         assert_eq!((row.counts, row.ended_bytes, row.overridden_keys), ([0; 5], 0, 0));
         assert_eq!(shard.rows().count(), shard.rows.0.len(), "usage rows should be removed");
+    }
+}
+
+#[test]
+fn erasing_jobs_keeps_the_invariants_and_leaves_no_row() {
+    for seed in rounds(3) {
+        let rng = &mut seed.rng();
+        let mut shard = TestShard::simulate(200, rng).unwrap();
+        let log = shard.log.iter().map(|entry| Batch::decode(entry).unwrap()).collect();
+        check_erasures(log, OWNER.namespace, ("x", "1"), rng);
+        let mut eraser = Eraser::new(OWNER.namespace, Some(("x", "1")));
+        while let Some(request) = eraser.next(&shard.rows, rng) {
+            shard.apply(1, request);
+            shard.deliver_notifications();
+            shard.check_indexes();
+            shard.check_steps();
+            shard.check_derived_rows().unwrap();
+        }
     }
 }
 

@@ -42,7 +42,7 @@ impl Shard<'_, '_> {
             retries: attempt.map_or(0, |attempt| attempt.attempt.saturating_sub(1)),
         };
         job.pending_notifications += 1;
-        self.add_notification(job.owner, job.client.clone(), notification, output)
+        self.add_notification((job.owner, &job.client), Some(&job.spec.tags), notification, output)
     }
 
     /// Gives an existing job the waiter of a repeated submission.

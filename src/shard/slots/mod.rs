@@ -290,6 +290,7 @@ fn slots_of(request: &Request) -> [Option<Slot>; 3] {
         | Request::RewindClock(_)
         | Request::RaiseFence(_)
         | Request::Reseal(_)
+        | Request::Erase(_)
         | Request::PauseDelivery
         | Request::ResumeDelivery(_)
         | Request::InFlightAttempts(_) => [None; 3],

@@ -176,6 +176,7 @@ impl TestShard {
                 );
             }
             StateKey::Owned(_)
+            | StateKey::Erasing(_)
             | StateKey::Import(_)
             | StateKey::Changes(_)
             | StateKey::PayloadUses(_) => {}

@@ -7,6 +7,7 @@
 //! Tests that need many requests, random requests or hand-built rows are written in Rust.
 
 mod dead_letter_copies;
+pub(crate) mod erasure;
 pub(crate) mod feed;
 mod golden;
 mod invariants;

@@ -29,7 +29,8 @@ impl Shard<'_, '_> {
             RunRequest::Delete { namespace, access_scope, name, entry } => {
                 self.delete_workflow(namespace, access_scope, &name, *entry)
             }
-            RunRequest::Find { owner, slot, key, reserve, waiter } => {
+            RunRequest::Find { owner, slot, key, reserve, labels, waiter } => {
+                let reserve = reserve.map(|slot| (slot, labels));
                 Ok(self.find_run(owner, slot, key, reserve, waiter)?.unwrap_or(RunReply::Done))
             }
             RunRequest::Start(id, new_run) => self.start_run(id, *new_run),

@@ -59,7 +59,7 @@ impl Driver<'_, '_, '_> {
             }
         };
         if let Some(hash) = self.spec.idempotency {
-            self.shard.put_idempotency_alias(hash, self.spec.owner, holder_id)?;
+            self.shard.put_idempotency_alias(hash, &self.spec, holder_id)?;
         }
         let duplicate = !replaced;
         self.shard.started_reply(holder_id, duplicate, replaced).map(Some)
@@ -104,10 +104,11 @@ impl Driver<'_, '_, '_> {
         Ok(true)
     }
 
-    /// Records in the key's row that this run has ended, and wakes the run's follower.
-    pub fn release_key(&mut self) -> Result<(), StoreError> {
+    /// Records in the key's row that this run has ended, and wakes the run's follower. The key still
+    /// refers to the run afterwards if `is_retained`.
+    pub fn release_key(&mut self, is_retained: bool) -> Result<(), StoreError> {
         let Some((key, mut row)) = self.app_key_row()? else { return Ok(()) };
-        row.last_finished = Some(self.id);
+        row.last_finished = is_retained.then_some(self.id).or(row.last_finished);
         if row.holder == Some(self.id) {
             row.holder = row.predecessor.take();
         } else if row.predecessor.take_if(|id| *id == self.id).is_some()
@@ -117,8 +118,15 @@ impl Driver<'_, '_, '_> {
             follower.set_wake(Some(follower.now_ms))?;
             follower.store()?;
         }
-        self.shard.rows.put(key, &row);
+        self.store_key_row(key, row);
         Ok(())
+    }
+
+    fn store_key_row(&mut self, key: RowKey<table::RunKey>, row: AppKeyRow) {
+        match row.holder.or(row.last_finished) {
+            Some(_) => self.shard.rows.put(key, &row),
+            None => self.shard.rows.delete(key),
+        }
     }
 
     /// Removes an expired run from its key's row.
@@ -126,10 +134,7 @@ impl Driver<'_, '_, '_> {
         if let Some((key, mut row)) = self.app_key_row()?
             && row.last_finished.take_if(|id| *id == self.id).is_some()
         {
-            match row.holder {
-                Some(_) => self.shard.rows.put(key, &row),
-                None => self.shard.rows.delete(key),
-            }
+            self.store_key_row(key, row);
         }
         Ok(())
     }

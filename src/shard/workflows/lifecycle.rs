@@ -196,7 +196,7 @@ impl Driver<'_, '_, '_> {
         self.shard.feed_run(self.id, &self.spec, &self.run);
         self.set_expiry(Some(self.now_ms.saturating_add(RETENTION_MS)));
         self.notify_if_ended()?;
-        self.release_key()?;
+        self.release_key(true)?;
         self.release_concurrency_key()
     }
 
@@ -219,6 +219,7 @@ impl Driver<'_, '_, '_> {
         };
         let protocol = Protocol::Workflow;
         let notification = Notification { waiter, target: self.id, protocol, failure, retries: 0 };
-        self.shard.add_notification(self.spec.owner, self.spec.client.clone(), notification, output)
+        let owner = (self.spec.owner, &self.spec.client);
+        self.shard.add_notification(owner, Some(&self.spec.tags), notification, output)
     }
 }

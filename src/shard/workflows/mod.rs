@@ -30,6 +30,7 @@ mod compensation;
 mod control;
 mod delay;
 mod driver;
+mod erase;
 mod fan_out;
 mod keys;
 mod lifecycle;
@@ -45,8 +46,8 @@ mod waits;
 use std::collections::BTreeSet;
 
 use boomerang_core::{
-    AccessScope, ClientId, Due, IdempotencyHash, InstantMs, ItemId, NamespaceId, Owner, QueueName,
-    Slot, WorkflowName,
+    AccessScope, ClientId, Due, IdempotencyHash, InstantMs, ItemId, LabelHash, NamespaceId, Owner,
+    QueueName, Slot, WorkflowName,
 };
 use boomerang_schema::keys::workflows::StepRef;
 pub use boomerang_schema::rows::workflows::Wait;
@@ -102,6 +103,8 @@ pub enum RunRequest {
         slot: Slot,
         key: IdempotencyHash,
         reserve: Option<Slot>,
+        /// The run's labels.
+        labels: Vec<LabelHash>,
         waiter: Option<Waiter>,
     },
     /// Creates a run with this ID from the first chunk of its step definitions.

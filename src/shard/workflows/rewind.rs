@@ -172,33 +172,63 @@ impl Driver<'_, '_, '_> {
         Ok(true)
     }
 
-    /// Deletes an expired run's rows until the work budget is spent. The run's entry in the expiry
-    /// index is deleted last, so that the leader finds a partly deleted run again and continues
-    /// pruning it.
+    /// Deletes some of a run's rows, if it has expired.
     pub fn prune(mut self) -> Result<(), StoreError> {
         if self.run.expiry_ms.is_none_or(|expiry_ms| expiry_ms > self.now_ms) {
             return Ok(());
         }
-        if std::mem::replace(&mut self.run.phase, Phase::Deleting) == Phase::Ended {
+        self.begin_deletion()?;
+        self.delete_rows()
+    }
+
+    /// Hides the run from clients. It must hold neither its key nor its concurrency key.
+    pub fn begin_deletion(&mut self) -> Result<(), StoreError> {
+        if std::mem::replace(&mut self.run.phase, Phase::Deleting).is_visible() {
             self.update_listings(-1);
             if let Some(key) = self.idempotency_row_key() {
                 self.shard.rows.delete(key);
             }
             self.forget_key()?;
         }
+        Ok(())
+    }
+
+    /// Deletes the last child step of `step`, or else `step` itself.
+    fn delete_last_step(&mut self, step: StepNumber) -> Result<(), StoreError> {
+        let mut row = self.step(step)?;
+        let mut step_ref = StepRef::from(step);
+        if let Some(fan_out) = row.fan_out.as_mut().filter(|fan_out| fan_out.count > 0) {
+            fan_out.count -= 1;
+            let index = fan_out.count;
+            if index.is_multiple_of(ITEMS_PER_PAGE) {
+                self.delete(Key::step_items, StepRef::child(step, index / ITEMS_PER_PAGE));
+            }
+            self.put(Key::step, step, &row);
+            step_ref.child = Some(index);
+        } else {
+            self.delete(Key::step_definition, step);
+            self.run.loaded = step;
+        }
+        self.delete(Key::step, step_ref);
+        self.delete(Key::step_output, step_ref);
+        if self.run.waits.steps > 0 {
+            self.delete(Key::waiting_step, step_ref);
+        }
+        Ok(())
+    }
+
+    /// Deletes a hidden run's rows until the work budget is spent. The run's entry in the expiry
+    /// index is deleted last, so that the leader finds a partly deleted run again and continues.
+    pub fn delete_rows(mut self) -> Result<(), StoreError> {
         while self.has_budget() {
             self.spend(1);
             if let Some(page) = self.run.history_pages.checked_sub(1) {
                 self.delete(Key::run_history, page);
                 self.run.history_pages = page;
+            } else if let Some(page) = self.run.worklist.next() {
+                self.delete(Key::worklist, page);
             } else if let Some(step) = self.run.loaded.checked_sub(1) {
-                let mut row = self.step(step)?;
-                if !self.reset_last_child(step, &mut row, false)? {
-                    self.delete(Key::step_definition, step);
-                    self.delete(Key::step, step);
-                    self.delete(Key::step_output, step);
-                    self.run.loaded = step;
-                }
+                self.delete_last_step(step)?;
             } else {
                 self.shard.rows.delete(Key::run(self.shard.group, self.id));
                 self.delete(Key::run_head, 0);

@@ -18,13 +18,14 @@
 //! Rows used: the run with its definition and input, its keys, the run listings, and reservations
 //! and aliases (both stored as idempotency rows).
 
-use boomerang_core::{IdempotencyHash, ItemId, Owner, Slot};
+use boomerang_core::{IdempotencyHash, ItemId, LabelHash, Owner, Slot};
 use boomerang_faults::Fault;
 use boomerang_schema::keys::workflows::{app_key_list, hash_fields, list};
 use boomerang_schema::keys::{Key, RowKey};
 use boomerang_schema::rows::Waiter;
 use boomerang_schema::rows::workflows::{
-    ConcurrencyLimitRow, Phase, Progress, RunKeyHolderRow, RunRow, StepDefinitionRow, ValueRow,
+    ConcurrencyLimitRow, Phase, Progress, RunKeyHolderRow, RunRow, RunSpec, StepDefinitionRow,
+    ValueRow,
 };
 use boomerang_schema::{StoreError, table};
 use boomerang_workflow::StepState;
@@ -54,7 +55,7 @@ impl Shard<'_, '_> {
         owner: Owner,
         slot: Slot,
         hash: IdempotencyHash,
-        reserve: Option<Slot>,
+        reserve: Option<(Slot, Vec<LabelHash>)>,
         waiter: Option<Waiter>,
     ) -> Result<Option<RunReply>, StoreError> {
         let holder = self.rows.get(&Key::run_idempotency(self.group, slot, hash))?;
@@ -82,9 +83,11 @@ impl Shard<'_, '_> {
         if let Some(existing) = self.idempotency_row(idempotency)? {
             return Ok(Some(RunReply::Reserved(existing.id.slot())));
         }
-        let Some(reserve) = reserve.filter(|reserve| *reserve != slot) else { return Ok(None) };
+        let Some((reserve, labels)) = reserve.filter(|(reserve, _)| *reserve != slot) else {
+            return Ok(None);
+        };
         // An idempotency row stores a task ID. For a reservation, only the slot in that ID matters.
-        self.put_idempotency_key(idempotency, owner, ItemId::new(0, reserve, 0), 0)?;
+        self.put_idempotency_key(idempotency, owner, ItemId::new(0, reserve, 0), 0, labels)?;
         Ok(Some(RunReply::Reserved(reserve)))
     }
 
@@ -104,11 +107,11 @@ impl Shard<'_, '_> {
     pub(super) fn put_idempotency_alias(
         &mut self,
         hash: IdempotencyHash,
-        owner: Owner,
+        spec: &RunSpec,
         id: ItemId,
     ) -> Result<(), StoreError> {
         let alias = self.alias(hash, id.slot());
-        self.put_idempotency_key(alias, owner, id, 0)
+        self.put_idempotency_key(alias, spec.owner, id, 0, LabelHash::all(Some(&spec.tags)))
     }
 
     pub(super) fn started_reply(

@@ -77,8 +77,9 @@ impl Shard<'_, '_> {
             Outcome::Failed(failure) => Err(failure.to_string()),
         };
         self.remove(id, task, cursor)?;
-        if step_task.cancels.is_none() {
-            let mut driver = Driver::open_existing(self, step_task.run)?;
+        if step_task.cancels.is_none()
+            && let Some(mut driver) = Driver::open_for_task(self, step_task.run)?
+        {
             let row = StepRow { attempts, ..driver.step(step_task.step_ref)? };
             driver.run.active_steps -= u32::from(row.is_stopping(id));
             driver.report(step_task.step_ref, row, result);
@@ -107,7 +108,9 @@ impl Shard<'_, '_> {
             }
             Some(WorkflowTaskKind::Timer { run, step_ref, is_timeout }) => {
                 self.remove(id, &task, &cursor)?;
-                let mut driver = Driver::open_existing(self, run)?;
+                let Some(mut driver) = Driver::open_for_task(self, run)? else {
+                    return Ok(Reply::Settled);
+                };
                 let row = driver.step(step_ref)?;
                 driver.report(
                     step_ref,
@@ -131,8 +134,9 @@ impl Shard<'_, '_> {
         link: Option<ItemId>,
         reason: String,
     ) -> Result<(), StoreError> {
-        if let Some(StepTask { run, step_ref, cancels: None, .. }) = task.kind.step_task() {
-            let mut driver = Driver::open_existing(self, run)?;
+        if let Some(StepTask { run, step_ref, cancels: None, .. }) = task.kind.step_task()
+            && let Some(mut driver) = Driver::open_for_task(self, run)?
+        {
             let mut row = driver.step(step_ref)?;
             let is_first_link = row.link.is_none() && link.is_some();
             row.link = link.or(row.link);
@@ -255,7 +259,10 @@ impl Driver<'_, '_, '_> {
         let Delivery { callback, payload, version, is_job, delegation } = delivery;
         let retry = step.work[usize::from(row.work)].retry;
         self.reserve_bytes(callback.endpoint.as_str().len() + payload.len())?;
-        let tags = Some(Tags::new(&step_ref.name(&step.id), [])?);
+        // A child run gets the run's labels from its task. A job has them in the payload.
+        let is_child_run = step.work[usize::from(row.work)].is_workflow();
+        let labels = self.spec.tags.labels().iter().filter(|_| is_child_run).cloned();
+        let tags = Some(Tags::new(&step_ref.name(&step.id), labels)?);
         let headers = Headers::new(
             if payload.is_empty() { "" } else { JSON },
             &scope.run_id,

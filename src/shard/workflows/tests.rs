@@ -384,6 +384,7 @@ pub(crate) fn sample_log() -> Vec<Bytes> {
         slot: Slot(0),
         key: KEY,
         reserve: None,
+        labels: Vec::new(),
         waiter: None,
     });
     let id = shard.start_with(&definition, |new_run| new_run.spec.idempotency = Some(KEY));
@@ -511,7 +512,9 @@ fn reference_model(nodes: &[ModelStep]) -> (Vec<StepState>, BTreeMap<String, Val
 /// Runs a random graph and compares the result with the reference model. Attempts complete in
 /// random order, and the run is paused at random. Every attempt is settled twice, and the second
 /// outcome must be ignored. Then retries the run with the same failures and compares again.
-fn compare_with_model(rng: &mut StdRng) -> Result<(), String> {
+///
+/// Returns the log up to the end of the run.
+fn compare_with_model(rng: &mut StdRng) -> Result<Vec<Bytes>, String> {
     let count = rng.random_range(1..12usize);
     let nodes: Vec<ModelStep> = (0..count).map(|number| ModelStep::random(number, rng)).collect();
     let steps: Vec<Value> =
@@ -560,8 +563,9 @@ fn compare_with_model(rng: &mut StdRng) -> Result<(), String> {
             "a finished run must have no unfinished steps"
         );
     }
+    let log = shard.log.clone();
     shard.assert_pruned_after_retention(&[id]);
-    Ok(())
+    Ok(log)
 }
 
 #[test]
@@ -569,6 +573,45 @@ fn random_graphs_match_reference_model() {
     for seed in rounds(100) {
         compare_with_model(&mut seed.rng()).unwrap();
     }
+}
+
+#[test]
+fn erasing_runs_leaves_no_row() {
+    let sample = sample_log();
+    for (round, seed) in rounds(60).enumerate() {
+        let rng = &mut seed.rng();
+        let log = match round % 3 {
+            0 => sample.clone(),
+            1 => compare_with_model(rng).unwrap(),
+            _ => compensations::check_effects(rng).unwrap(),
+        };
+        let mut log = Vec::from_iter(log.iter().map(|entry| Batch::decode(entry).unwrap()));
+        for request in log.iter_mut().flat_map(|batch| &mut batch.requests) {
+            if let Request::Run(request) = request
+                && let RunRequest::Start(_, run) = &mut **request
+            {
+                let label = ("k".to_owned(), rng.random_range(0..2u8).to_string());
+                run.spec.tags = boomerang_core::Tags::new("", [label]).unwrap();
+            }
+        }
+        crate::tests::erasure::check_erasures(log, OWNER.namespace, ("k", "1"), rng);
+    }
+}
+
+#[test]
+fn erased_run_frees_its_concurrency_key() {
+    let mut shard = TestShard::default();
+    let definition = json!({"concurrency": {"key": "k", "limit": 1}, "steps": [call("a", &[])]});
+    let tags = boomerang_core::Tags::new("", [("k".to_owned(), "v".to_owned())]).unwrap();
+    shard.start_with(&definition, |run| run.spec.tags = tags.clone());
+    let queued = shard.start(&definition);
+    let mut eraser = crate::tests::erasure::Eraser::new(OWNER.namespace, Some(("k", "v")));
+    let rng = &mut rand::SeedableRng::seed_from_u64(0);
+    while let Some(request) = eraser.next(&shard.rows, rng) {
+        shard.apply(vec![request]);
+    }
+    assert_eq!(shard.run_until_idle(&[]), ["a"]);
+    assert_eq!(shard.outcome(queued), Some(Succeeded));
 }
 
 #[test]

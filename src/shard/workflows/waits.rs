@@ -62,7 +62,7 @@ impl Driver<'_, '_, '_> {
         }
     }
 
-    fn approval_list_key(&self) -> RowKey<table::ListedRun> {
+    pub fn approval_list_key(&self) -> RowKey<table::ListedRun> {
         Key::listed_run(self.shard.group, approval_list(self.spec.owner.namespace), self.id)
     }
 }

@@ -95,6 +95,8 @@ pub struct Log {
     state: Mutex<State>,
     /// Held during I/O, and locked before `state`.
     output: Mutex<Output>,
+    /// Held while segments are dropped, and locked before `output`.
+    dropping: Mutex<()>,
     /// The sequence number of the last durable record.
     synced: AtomicU64,
     missing: u64,
@@ -104,8 +106,8 @@ struct State {
     index: Index,
     /// Only segments with a higher number take records. Starts as the highest that startup found.
     sealed_segment: u32,
-    /// The segments up to this number are dropped as soon as possible.
-    damaged_segment: u32,
+    /// The segments up to this number are dropped as soon as possible, and their files are not reused.
+    discarded_segment: u32,
     unwritten: Vec<Chunk>,
     /// The segment number and offset up to which the files have the records.
     written: (u32, usize),
@@ -119,6 +121,13 @@ impl State {
     fn check_not_failed(&self) -> Result<(), StoreError> {
         let Some(failure) = &self.failure else { return Ok(()) };
         Err(io_error("write")(io::Error::other(failure.clone())))
+    }
+
+    fn discard_through(&mut self, number: u32, segment_bytes: usize) {
+        self.discarded_segment = self.discarded_segment.max(number);
+        self.sealed_segment = self.sealed_segment.max(number);
+        // The last segment is never dropped, so start another.
+        self.append(Vec::new(), None, segment_bytes);
     }
 
     fn append(&mut self, changes: Vec<Change<'_>>, durable: Option<u64>, segment_bytes: usize) {
@@ -174,14 +183,14 @@ impl Log {
         let state = State {
             index,
             sealed_segment,
-            damaged_segment,
+            discarded_segment: damaged_segment,
             unwritten: Vec::new(),
             written: (sealed_segment, usize::MAX),
             failure: None,
             salts: new_rng(),
         };
         let (state, output) = (Mutex::new(state), Mutex::new(output));
-        Ok(Self { files, segment_bytes, state, output, synced, missing })
+        Ok(Self { files, segment_bytes, state, output, dropping: Mutex::new(()), synced, missing })
     }
 
     /// Makes every write fail.
@@ -354,8 +363,9 @@ impl Log {
     }
 
     /// `should_drop` is told whether the oldest segment has few live rows, and whether the log is
-    /// wasteful: more than twice the size of its live rows, or with a damaged segment.
+    /// wasteful: more than twice the size of its live rows, or with a discarded segment.
     fn drop_segments(&self, should_drop: fn(bool, bool) -> bool) -> Result<(), StoreError> {
+        let _dropping = self.dropping.lock();
         self.state.lock().check_not_failed()?;
         let mut copied_bytes = 0;
         while copied_bytes < COPIED_SEGMENTS_MAX * self.segment_bytes
@@ -373,7 +383,7 @@ impl Log {
         let (bytes, live_bytes) = state.index.bytes();
         let has_few_rows = oldest.live_bytes <= self.segment_bytes / FEW_ROWS_DIVISOR;
         let is_wasteful = bytes > 2 * (live_bytes + self.segment_bytes);
-        let is_urgent = oldest.id.number <= state.damaged_segment;
+        let is_urgent = oldest.id.number <= state.discarded_segment;
         should_drop(has_few_rows, is_wasteful || is_urgent).then_some(oldest)
     }
 
@@ -396,12 +406,29 @@ impl Log {
             return Ok(false);
         }
         self.live_rows(number)?;
-        let mut state = self.state.lock();
-        state.damaged_segment = state.damaged_segment.max(number);
-        state.sealed_segment = state.sealed_segment.max(number);
-        // The last segment is never dropped, so start another.
-        state.append(Vec::new(), None, self.segment_bytes);
+        self.state.lock().discard_through(number, self.segment_bytes);
         Ok(true)
+    }
+
+    /// Makes the next compactions delete every current file, so that no deleted row stays on the
+    /// disk. [`Log::is_discarding`] tells when they are done.
+    pub fn discard_files(&self) -> Result<(), StoreError> {
+        let _dropping = self.dropping.lock();
+        let mut output = self.output.lock();
+        while let Some(spare) = output.spares.pop() {
+            self.files.remove(&spare).map_err(io_error("shorten"))?;
+        }
+        let mut state = self.state.lock();
+        state.check_not_failed()?;
+        let newest = state.index.newest().map_or(0, |newest| newest.id.number);
+        state.discard_through(newest, self.segment_bytes);
+        Ok(())
+    }
+
+    pub fn is_discarding(&self) -> bool {
+        let _dropping = self.dropping.lock();
+        let state = self.state.lock();
+        state.index.oldest().is_some_and(|oldest| oldest.id.number <= state.discarded_segment)
     }
 
     /// Reads the rows of one segment. Some of them may have been replaced or deleted meanwhile.
@@ -437,9 +464,9 @@ impl Log {
         }
         self.sync()?;
         let name = oldest.id.name();
-        // A damaged file may be on a bad sector.
-        let is_damaged = number <= self.state.lock().damaged_segment;
-        let wants_spare = !is_damaged && self.output.lock().wants_spare();
+        // A discarded file may be on a bad sector, or hold erased data.
+        let is_discarded = number <= self.state.lock().discarded_segment;
+        let wants_spare = !is_discarded && self.output.lock().wants_spare();
         let spare = wants_spare.then(|| format!("{SPARE_PREFIX}{:08x}", oldest.id.salt));
         let removed = match &spare {
             Some(spare) => self.files.rename(&name, spare),

@@ -108,6 +108,23 @@ fn damaged_record_without_changes_loses_nothing() {
 }
 
 #[test]
+fn discarding_replaces_every_file_and_keeps_the_live_rows() {
+    let files = SimulatedFiles::default();
+    let log = open(&files);
+    (0..400).for_each(|index| log.write(&[put(1, index)]).unwrap());
+    log.write(&[purge(1, 390)]).and_then(|()| log.sync()).and_then(|()| log.compact()).unwrap();
+    let old_files = files.list().unwrap();
+    assert!(old_files.iter().any(|name| name.starts_with(SPARE_PREFIX)), "{old_files:?}");
+    log.discard_files().unwrap();
+    assert!(log.is_discarding());
+    log.compact().unwrap();
+    assert!(!log.is_discarding());
+    let kept = |name: &String| old_files.contains(name) || name.starts_with(SPARE_PREFIX);
+    assert_eq!(files.list().unwrap().into_iter().find(kept), None);
+    assert_eq!(entries(&open(&files.crash(Crash::PowerLoss)), 1).unwrap().len(), 10);
+}
+
+#[test]
 fn sparing_compaction_frees_only_dead_segments() {
     let files = SimulatedFiles::default();
     let log = open(&files);

@@ -3,6 +3,7 @@
 mod administration;
 mod callback_guard;
 mod control;
+mod erasure;
 mod key_rotation;
 mod quotas;
 mod tenants;

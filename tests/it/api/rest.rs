@@ -33,9 +33,21 @@ pub async fn call(
     path: &str,
     body: &Value,
 ) -> (StatusCode, Value) {
+    call_as(client, "admin", node, method, path, body).await
+}
+
+/// Like [`call`], for a client that has the administrator's password.
+pub async fn call_as(
+    client: &Client,
+    user: &str,
+    node: SocketAddr,
+    method: Method,
+    path: &str,
+    body: &Value,
+) -> (StatusCode, Value) {
     let deadline = tokio::time::Instant::now() + TIMEOUT;
     loop {
-        let (status, response) = call_once(client, node, method.clone(), path, body).await;
+        let (status, response) = send(client, user, node, method.clone(), path, body).await;
         let retry_after_ms =
             response["retry_after_ms"].as_u64().filter(|_| response["code"] == "overloaded");
         match retry_after_ms.map(|ms| tokio::time::Instant::now() + Duration::from_millis(ms)) {
@@ -52,9 +64,20 @@ pub async fn call_once(
     path: &str,
     body: &Value,
 ) -> (StatusCode, Value) {
+    send(client, "admin", node, method, path, body).await
+}
+
+async fn send(
+    client: &Client,
+    user: &str,
+    node: SocketAddr,
+    method: Method,
+    path: &str,
+    body: &Value,
+) -> (StatusCode, Value) {
     let request = client
         .request(method, format!("http://{node}{path}"))
-        .basic_auth("admin", Some(ADMIN_PASSWORD));
+        .basic_auth(user, Some(ADMIN_PASSWORD));
     let request = match body {
         Value::Null => request,
         body => request.header("content-type", "application/json").body(body.to_string()),

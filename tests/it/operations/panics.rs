@@ -18,7 +18,7 @@ use crate::common::node::{
 use crate::common::{TIMEOUT, eventually};
 
 /// Components that run on every node.
-const ALWAYS: [&str; 30] = [
+const ALWAYS: [&str; 32] = [
     "replica repair",
     "last run recorder",
     "dispatcher",
@@ -43,6 +43,8 @@ const ALWAYS: [&str; 30] = [
     "audit reporting",
     "job log rotation",
     "bulk runner",
+    "erasure runner",
+    "disk cleanup",
     "node liveness",
     "disk monitor",
     "budget monitor",

@@ -189,6 +189,7 @@ Examples:
     #[command(after_help = "\
 Examples:
   boomerang-bench isolation --json
+  boomerang-bench isolation --erase 1000000
   boomerang-bench isolation --nodes 1 --steps 2000 --time 10s")]
     Isolation(IsolationBench),
     /// Measure backup and restore times, and a backup's effect on a node (starts its own node)
@@ -693,6 +694,9 @@ pub struct IsolationBench {
     /// Duration of each phase
     #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = parse_timeout)]
     pub time: Duration,
+    /// Instead of the attacks, store this many tasks in the other namespace, and erase it
+    #[arg(long, value_name = "N", value_parser = value_parser!(u64).range(1..))]
+    pub erase: Option<u64>,
     /// Limit for the p99 lateness of each phase
     #[arg(long, value_name = "DURATION", default_value = "100ms", value_parser = parse_timeout)]
     pub lateness_max: Duration,

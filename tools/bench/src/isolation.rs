@@ -2,11 +2,12 @@
 //!
 //! The victim registers tasks at a fixed rate through three phases: alone, while the attacker runs
 //! a workflow that starts itself recursively, and while many of the attacker's steps wait for jobs.
+//! With `--erase`, the later phases are instead those of the erasure of the attacker's namespace.
 
 use std::pin::pin;
 use std::time::{Duration, Instant};
 
-use futures::{StreamExt, stream};
+use futures::{FutureExt, StreamExt, stream};
 use serde_json::{Map, Value, json};
 use tokio::time::{interval, sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -16,12 +17,13 @@ use super::load::{RegistrationStats, created, micros, put_client};
 use super::local_cluster::LocalCluster;
 use super::report::Report;
 use super::workflow::start_with_retries;
-use super::{Bench, configuration};
+use super::{Bench, DueTimes, configuration};
 use boomerang_client::{Client, Credentials, Options};
 use boomerang_core::Protocol;
 use boomerang_receiver::Percentiles;
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto;
+use boomerang_wire::proto::erasure::State;
 use boomtool::{Global, ToolError, millis};
 
 const PASSWORD: &str = "bench";
@@ -36,14 +38,24 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const QUIET_PERIOD: Duration = Duration::from_secs(2);
 /// Larger workflows use several queues.
 const STEPS_PER_QUEUE: u32 = 2_500;
+/// Tasks per request, and their delay, for `--erase`.
+const LOAD_BATCH: u32 = 100;
+const LOADED_DELAY_MS: u64 = 86_400_000;
 
 pub(super) async fn run(args: IsolationBench, global: &Global) -> Result<Report, ToolError> {
-    let IsolationBench { rate, steps, time, lateness_max, wait, nodes, server, load } = args;
+    let IsolationBench { rate, steps, time, erase, lateness_max, wait, nodes, server, load } = args;
     let cluster = LocalCluster::start(nodes, server, global, load.quiet).await?;
     let params =
         json!({ "rate": rate, "steps": steps, "time_ms": millis(time), "wait_ms": millis(wait) });
     let configuration = configuration(&load, cluster.configuration(), params);
-    let attacker = Client::connect(create_tenant("attacker", cluster.options()).await?).await?;
+    let attacker = create_tenant("attacker", cluster.options()).await?;
+    if let Some(tasks) = erase {
+        let loader = Bench::connect(&load, attacker.clone(), Protocol::Tcp, 0).await?;
+        let loader = loader.without_cleanup().with_batches(LOAD_BATCH, true);
+        loader.register("loading", tasks, DueTimes::In(LOADED_DELAY_MS)).await;
+        loader.finish(Vec::new()).await;
+    }
+    let attacker = Client::connect(attacker).await?;
     // The victim must never retry. `retry_creation: false` disables retries after a lost
     // response, and `Bench::connect` disables retries after an overload rejection.
     let options =
@@ -62,11 +74,14 @@ pub(super) async fn run(args: IsolationBench, global: &Global) -> Result<Report,
         violations: Vec::new(),
     };
 
-    let phases = [
-        Box::pin(test.measure("alone", sleep(time))).await,
-        Box::pin(test.measure_recursion()).await?,
-        Box::pin(test.measure_waiting_steps()).await?,
-    ];
+    let mut phases = vec![Box::pin(test.measure("alone", sleep(time))).await];
+    phases.extend(match erase {
+        Some(tasks) => Box::pin(test.measure_erasure(tasks)).await?,
+        None => [
+            Box::pin(test.measure_recursion()).await?,
+            Box::pin(test.measure_waiting_steps()).await?,
+        ],
+    });
     let IsolationTest { attacker, victim, total, mut violations, .. } = test;
     for phase in &phases {
         if phase["lateness_us_p99"].as_u64() > Some(micros(lateness_max)) {
@@ -223,6 +238,36 @@ impl IsolationTest {
         result["attack_jobs"] = json!(jobs);
         result["attack_jobs_created_ms"] = json!(created_ms);
         Ok(result)
+    }
+
+    /// Measures the phases `deleting` and `cleaning`. The idle wait between them counts toward
+    /// neither, because it would improve the percentiles.
+    async fn measure_erasure(&mut self, tasks: u64) -> Result<[Value; 2], ToolError> {
+        let admin = Client::connect(self.cluster.options()).await?;
+        let start =
+            proto::StartErasure { namespace: "attacker".into(), all: true, ..Default::default() };
+        let start_time = Instant::now();
+        admin.start_erasure(start).await?;
+        let until = async |is_reached: fn(&proto::Erasure) -> bool| loop {
+            let latest = admin.erasures().await.ok().and_then(|all| all.into_iter().next());
+            match latest.filter(is_reached) {
+                Some(erasure) => return erasure,
+                None => sleep(POLL_INTERVAL).await,
+            }
+        };
+        let deleted = until(|erasure| erasure.shards_done + 1 >= erasure.shards).map(drop);
+        let mut deleting = Box::pin(self.measure("deleting", deleted)).await;
+        deleting["ended_after_ms"] = json!(millis(start_time.elapsed()));
+        let counts = until(|erasure| erasure.state() != State::Scanning).await.counts;
+        let done = until(|erasure| erasure.state() == State::Done).map(drop);
+        let mut cleaning = Box::pin(self.measure("cleaning", done)).await;
+        cleaning["ended_after_ms"] = json!(millis(start_time.elapsed()));
+        let erased = counts.unwrap_or_default().tasks;
+        if erased != tasks {
+            self.violations.push(format!("{erased} of {tasks} tasks were erased"));
+        }
+        admin.close().await;
+        Ok([deleting, cleaning])
     }
 
     /// Returns the numbers of `(started, finished)` workflow runs, summed over all nodes.

@@ -232,6 +232,42 @@ Examples:
 Examples:
   boomtool namespace list")]
     List,
+    /// Erase a namespace, or everything in it that has a label, from the cluster and its disks
+    ///
+    /// Shows what it would erase, asks for confirmation, and waits until every node has removed the
+    /// data from its disk. It cannot be stopped or undone. Existing backups keep the data.
+    #[command(after_help = "\
+Examples:
+  boomtool namespace erase shop --label customer=42 --dry-run
+  boomtool namespace erase shop --all")]
+    Erase(EraseArgs),
+    /// List the unfinished and the latest erasures
+    #[command(after_help = "\
+Examples:
+  boomtool namespace erasures")]
+    Erasures,
+}
+
+#[derive(Debug, Args)]
+pub struct EraseArgs {
+    /// Namespace name
+    #[arg(value_parser = valid::<NamespaceName>)]
+    pub name: String,
+    /// Erase the tasks, jobs and runs with this label, and all that they have left behind
+    #[arg(long, value_name = "KEY=VALUE", required_unless_present = "all")]
+    pub label: Option<String>,
+    /// Erase the whole namespace, and the clients that have roles only there
+    #[arg(long, conflicts_with = "label")]
+    pub all: bool,
+    /// Only count what would be erased
+    #[arg(long)]
+    pub dry_run: bool,
+    /// Skip the count and the confirmation prompt
+    #[arg(long)]
+    pub yes: bool,
+    /// Return once the erasure has started
+    #[arg(long)]
+    pub no_wait: bool,
 }
 
 /// The kinds of work that have a default retry policy.

@@ -390,6 +390,139 @@ impl From<proto::NamespaceLoad> for NamespaceLoad {
     }
 }
 
+/// What to erase.
+#[derive(Debug, Clone, Default, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[schema(example = json!({"namespace": "default", "label": "customer=42", "dry_run": true}))]
+pub struct NewErasure {
+    /// The namespace's name.
+    pub namespace: String,
+    /// Erases the tasks, jobs and runs with this label, and all that they have left behind. Has the
+    /// form `key=value`.
+    pub label: Option<String>,
+    /// Erases the whole namespace, including its settings and the clients that have roles only
+    /// there. Required without `label`.
+    #[serde(default)]
+    pub all: bool,
+    /// Only counts what would be erased.
+    #[serde(default)]
+    pub dry_run: bool,
+}
+
+impl NewErasure {
+    pub fn into_message(self) -> proto::StartErasure {
+        proto::StartErasure {
+            namespace: self.namespace,
+            label: self.label.unwrap_or_default(),
+            all: self.all,
+            dry_run: self.dry_run,
+        }
+    }
+}
+
+/// The result of an `ErasuresRequest`.
+#[derive(Debug, Clone, Default, Serialize, ToSchema)]
+pub struct Erasures {
+    /// Newest first.
+    pub erasures: Vec<Erasure>,
+}
+
+impl From<proto::Erasures> for Erasures {
+    fn from(message: proto::Erasures) -> Self {
+        Self { erasures: message.erasures.into_iter().map(Erasure::from).collect() }
+    }
+}
+
+/// The progress of an erasure. It does not include the label, which is erased too.
+#[derive(Debug, Clone, Default, Serialize, ToSchema)]
+pub struct Erasure {
+    /// Identifies the erasure, also in the audit log.
+    pub id: String,
+    /// The namespace's name.
+    pub namespace: String,
+    /// Whether it erases the whole namespace, rather than a label.
+    pub all: bool,
+    /// Whether it only counts.
+    pub dry_run: bool,
+    /// The current stage. One of `scanning`, `cleaning`, `done`.
+    pub state: String,
+    /// The client that started it.
+    pub client: String,
+    /// When it started.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub started: Option<Instant>,
+    /// When it last made progress, or finished.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub updated: Option<Instant>,
+    /// What it has erased or counted so far. A failover can make the counts too low.
+    pub counts: ErasedCounts,
+    /// The number of shards that have been searched, including the system shard.
+    pub shards_done: u32,
+    /// The number of shards, including the system shard.
+    pub shards: u32,
+    /// What it is waiting for, such as a node that is down.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub waiting_for: String,
+}
+
+impl From<proto::Erasure> for Erasure {
+    fn from(message: proto::Erasure) -> Self {
+        Self {
+            id: message.id,
+            namespace: message.namespace,
+            all: message.all,
+            dry_run: message.dry_run,
+            state: proto::erasure::State::try_from(message.state)
+                .unwrap_or_default()
+                .as_str_name()
+                .to_lowercase(),
+            client: message.client_id,
+            started: Instant::unless_zero(message.started_ms),
+            updated: Instant::unless_zero(message.updated_ms),
+            counts: ErasedCounts::from(message.counts.unwrap_or_default()),
+            shards_done: message.shards_done,
+            shards: message.shards,
+            waiting_for: message.waiting_for,
+        }
+    }
+}
+
+/// The numbers of erased objects.
+#[derive(Debug, Clone, Default, Serialize, ToSchema)]
+pub struct ErasedCounts {
+    /// Unfinished tasks, including schedules.
+    pub tasks: u64,
+    /// Jobs in any state, including those that are dead letters.
+    pub jobs: u64,
+    /// Workflow runs in any state.
+    pub runs: u64,
+    /// The dead letters of tasks.
+    pub dead_letters: u64,
+    /// Entries of the task history and records of the history feed.
+    pub history_entries: u64,
+    /// Idempotency keys that are stored apart from their items.
+    pub idempotency_keys: u64,
+    /// Clients that had roles only in the namespace.
+    pub clients: u64,
+    /// Queues, workflows, destinations and date lists.
+    pub definitions: u64,
+}
+
+impl From<proto::ErasedCounts> for ErasedCounts {
+    fn from(message: proto::ErasedCounts) -> Self {
+        Self {
+            tasks: message.tasks,
+            jobs: message.jobs,
+            runs: message.runs,
+            dead_letters: message.dead_letters,
+            history_entries: message.history_entries,
+            idempotency_keys: message.idempotency_keys,
+            clients: message.clients,
+            definitions: message.definitions,
+        }
+    }
+}
+
 /// How evenly the slots are spread over the shards.
 #[derive(Debug, Clone, Default, Serialize, ToSchema)]
 pub struct RebalanceStatus {

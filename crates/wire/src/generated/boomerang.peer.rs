@@ -425,6 +425,15 @@ pub struct NodeStatus {
     /// For the node's busiest namespaces.
     #[prost(message, repeated, tag = "65")]
     pub namespace_rates: ::prost::alloc::vec::Vec<NamespaceRates>,
+    /// The number of the disk cleanup that the node asks of all nodes after an erasure, or 0.
+    #[prost(uint64, tag = "68")]
+    pub cleanup_requested: u64,
+    /// The number of the last disk cleanup that the node has completed, or 0.
+    #[prost(uint64, tag = "69")]
+    pub cleanup_completed: u64,
+    /// What the node's disk cleanup is doing or waiting for. Empty if none is in progress.
+    #[prost(string, tag = "70")]
+    pub cleanup_activity: ::prost::alloc::string::String,
 }
 /// One node's part of the rates in `boomerang.NamespaceLoad`.
 #[allow(clippy::all)]
@@ -832,7 +841,7 @@ pub struct ForwardRequest {
     #[prost(uint32, tag = "7")]
     pub group: u32,
     /// Only nodes can send the requests other than `envelope`, so the receiver trusts their fields.
-    #[prost(oneof = "forward_request::Request", tags = "3, 4, 5, 6, 8, 9")]
+    #[prost(oneof = "forward_request::Request", tags = "3, 4, 5, 6, 8, 9, 10")]
     pub request: ::core::option::Option<forward_request::Request>,
 }
 /// Nested message and enum types in `ForwardRequest`.
@@ -854,13 +863,15 @@ pub mod forward_request {
         Notify(super::NotifyRequest),
         #[prost(message, tag = "9")]
         RecordOutcome(super::RecordOutcomeRequest),
+        #[prost(message, tag = "10")]
+        EraseShard(super::EraseShardRequest),
     }
 }
 /// The result of a forwarded request.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ForwardResponse {
-    #[prost(oneof = "forward_response::Result", tags = "1, 2, 3, 4, 5, 6, 7, 8")]
+    #[prost(oneof = "forward_response::Result", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9")]
     pub result: ::core::option::Option<forward_response::Result>,
 }
 /// Nested message and enum types in `ForwardResponse`.
@@ -886,6 +897,8 @@ pub mod forward_response {
         Notify(super::NotifyResponse),
         #[prost(message, tag = "8")]
         RecordOutcome(super::RecordOutcomeResponse),
+        #[prost(message, tag = "9")]
+        EraseShard(super::EraseShardResponse),
     }
 }
 /// The error of a request other than an envelope. The fields are as in a client's response.
@@ -1881,6 +1894,39 @@ pub struct AttemptGrant {
     /// The number of attempts that may be in flight. Replaces the previous number.
     #[prost(uint32, tag = "3")]
     pub permits: u32,
+}
+/// Does one shard's part of an erasure for about a second.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct EraseShardRequest {
+    #[prost(uint32, tag = "1")]
+    pub group: u32,
+    /// An encoded `ErasingRow`, which the shard stores unless its copy is as new.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub erasing: ::prost::bytes::Bytes,
+    /// An encoded `Selection`. Empty if `erasing` is set.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub selection: ::prost::bytes::Bytes,
+    /// The key at which the search continues, without its group.
+    #[prost(bytes = "bytes", tag = "4")]
+    pub cursor: ::prost::bytes::Bytes,
+    /// Only counts the selected rows.
+    #[prost(bool, tag = "5")]
+    pub dry_run: bool,
+}
+/// The result of an `EraseShardRequest`.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct EraseShardResponse {
+    /// Absent at the end of the shard.
+    #[prost(bytes = "bytes", optional, tag = "1")]
+    pub next: ::core::option::Option<::prost::bytes::Bytes>,
+    /// Whether any row was selected.
+    #[prost(bool, tag = "2")]
+    pub has_found: bool,
+    /// Indexed by `ErasedKind`.
+    #[prost(uint64, repeated, tag = "3")]
+    pub counts: ::prost::alloc::vec::Vec<u64>,
 }
 /// Generated client implementations.
 #[cfg(feature = "grpc")]

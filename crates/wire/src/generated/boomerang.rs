@@ -4800,7 +4800,7 @@ pub struct ClusterRequest {
     /// The operation to perform.
     #[prost(
         oneof = "cluster_request::Action",
-        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 50, 51, 30, 31, 32, 33, 34, 35, 36, 37, 38"
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 50, 51, 30, 31, 32, 33, 34, 35, 36, 37, 38, 39, 40"
     )]
     pub action: ::core::option::Option<cluster_request::Action>,
 }
@@ -4856,6 +4856,10 @@ pub mod cluster_request {
         SecretsKey(super::SecretsKeyRequest),
         #[prost(message, tag = "38")]
         Reseal(super::ResealSecrets),
+        #[prost(message, tag = "39")]
+        Erase(super::StartErasure),
+        #[prost(message, tag = "40")]
+        Erasures(super::ErasuresRequest),
     }
 }
 /// Returns how far a rotation of the `--secrets-key-file` key is.
@@ -4900,6 +4904,156 @@ pub struct SecretsResealed {
     /// Empty at the end of the shard.
     #[prost(bytes = "bytes", tag = "2")]
     pub next: ::prost::bytes::Bytes,
+}
+/// Erases a namespace, or everything in it that has a label, from the cluster and its disks. This
+/// cannot be stopped or undone. Repeating the request while the erasure is deleting returns that
+/// erasure.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct StartErasure {
+    /// The namespace's name.
+    #[prost(string, tag = "1")]
+    pub namespace: ::prost::alloc::string::String,
+    /// Erases the tasks, jobs and runs with this label, and all that they have left behind. Has the
+    /// form `key=value`.
+    #[prost(string, tag = "2")]
+    pub label: ::prost::alloc::string::String,
+    /// Erases the whole namespace, including its settings and the clients that have roles only there.
+    /// Required without `label`.
+    #[prost(bool, tag = "3")]
+    pub all: bool,
+    /// Only counts what would be erased.
+    #[prost(bool, tag = "4")]
+    pub dry_run: bool,
+}
+/// Lists the unfinished and the latest erasures.
+#[allow(clippy::all)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ErasuresRequest {}
+/// The result of an `ErasuresRequest`.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Erasures {
+    /// Newest first.
+    #[prost(message, repeated, tag = "1")]
+    pub erasures: ::prost::alloc::vec::Vec<Erasure>,
+}
+/// The progress of an erasure. It does not include the label, which is erased too.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Erasure {
+    /// Identifies the erasure, also in the audit log.
+    #[prost(string, tag = "1")]
+    pub id: ::prost::alloc::string::String,
+    /// The namespace's name.
+    #[prost(string, tag = "2")]
+    pub namespace: ::prost::alloc::string::String,
+    /// Whether it erases the whole namespace, rather than a label.
+    #[prost(bool, tag = "3")]
+    pub all: bool,
+    /// Whether it only counts.
+    #[prost(bool, tag = "4")]
+    pub dry_run: bool,
+    /// The current stage.
+    #[prost(enumeration = "erasure::State", tag = "5")]
+    pub state: i32,
+    /// The client that started it.
+    #[prost(string, tag = "6")]
+    pub client_id: ::prost::alloc::string::String,
+    /// When it started.
+    #[prost(uint64, tag = "7")]
+    pub started_ms: u64,
+    /// When it last made progress, or finished.
+    #[prost(uint64, tag = "8")]
+    pub updated_ms: u64,
+    /// What it has erased or counted so far. A failover can make the counts too low.
+    #[prost(message, optional, tag = "9")]
+    pub counts: ::core::option::Option<ErasedCounts>,
+    /// The number of shards that have been searched, including the system shard.
+    #[prost(uint32, tag = "10")]
+    pub shards_done: u32,
+    /// The number of shards, including the system shard.
+    #[prost(uint32, tag = "11")]
+    pub shards: u32,
+    /// What it is waiting for, such as a node that is down.
+    #[prost(string, tag = "12")]
+    pub waiting_for: ::prost::alloc::string::String,
+}
+/// Nested message and enum types in `Erasure`.
+pub mod erasure {
+    /// The stages of an erasure, in order. A dry run goes from the first to the last.
+    #[allow(clippy::all)]
+    #[derive(
+        Clone,
+        Copy,
+        Debug,
+        PartialEq,
+        Eq,
+        Hash,
+        PartialOrd,
+        Ord,
+        ::prost::Enumeration
+    )]
+    #[repr(i32)]
+    pub enum State {
+        /// The shards are being searched, and the selected items deleted.
+        Scanning = 0,
+        /// No API returns the data any more. The nodes are removing it from their disks.
+        Cleaning = 1,
+        /// The data is gone from the disks of all nodes.
+        Done = 2,
+    }
+    impl State {
+        /// String value of the enum field names used in the ProtoBuf definition.
+        ///
+        /// The values are not transformed in any way and thus are considered stable
+        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+        pub fn as_str_name(&self) -> &'static str {
+            match self {
+                Self::Scanning => "SCANNING",
+                Self::Cleaning => "CLEANING",
+                Self::Done => "DONE",
+            }
+        }
+        /// Creates an enum from field names used in the ProtoBuf definition.
+        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+            match value {
+                "SCANNING" => Some(Self::Scanning),
+                "CLEANING" => Some(Self::Cleaning),
+                "DONE" => Some(Self::Done),
+                _ => None,
+            }
+        }
+    }
+}
+/// The numbers of erased objects.
+#[allow(clippy::all)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ErasedCounts {
+    /// Unfinished tasks, including schedules.
+    #[prost(uint64, tag = "1")]
+    pub tasks: u64,
+    /// Jobs in any state, including those that are dead letters.
+    #[prost(uint64, tag = "2")]
+    pub jobs: u64,
+    /// Workflow runs in any state.
+    #[prost(uint64, tag = "3")]
+    pub runs: u64,
+    /// The dead letters of tasks.
+    #[prost(uint64, tag = "4")]
+    pub dead_letters: u64,
+    /// Entries of the task history and records of the history feed.
+    #[prost(uint64, tag = "5")]
+    pub history_entries: u64,
+    /// Idempotency keys that are stored apart from their items.
+    #[prost(uint64, tag = "6")]
+    pub idempotency_keys: u64,
+    /// Clients that had roles only in the namespace.
+    #[prost(uint64, tag = "7")]
+    pub clients: u64,
+    /// Queues, workflows, destinations and date lists.
+    #[prost(uint64, tag = "8")]
+    pub definitions: u64,
 }
 /// Returns what each namespace asks of the cluster, and what it stores.
 #[allow(clippy::all)]
@@ -5466,7 +5620,7 @@ pub struct ClusterResponse {
     /// `transfer_leaders`.
     #[prost(
         oneof = "cluster_response::Body",
-        tags = "3, 4, 5, 6, 7, 50, 51, 30, 31, 32, 33, 34, 35, 36"
+        tags = "3, 4, 5, 6, 7, 50, 51, 30, 31, 32, 33, 34, 35, 36, 37, 38"
     )]
     pub body: ::core::option::Option<cluster_response::Body>,
 }
@@ -5505,6 +5659,10 @@ pub mod cluster_response {
         SecretsKey(super::SecretsKeyStatus),
         #[prost(message, tag = "36")]
         Resealed(super::SecretsResealed),
+        #[prost(message, tag = "37")]
+        Erasure(super::Erasure),
+        #[prost(message, tag = "38")]
+        Erasures(super::Erasures),
     }
 }
 /// The cluster's nodes, as seen by the responding node.

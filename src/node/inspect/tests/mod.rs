@@ -17,6 +17,9 @@ use boomerang_schema::format::Format;
 use boomerang_schema::keys::parking::DestinationId;
 use boomerang_schema::keys::{HistoryId, Key, RowKey, TagKind};
 use boomerang_schema::rows::destinations::DestinationRow;
+use boomerang_schema::rows::erasure::{
+    Erasure, ErasureProgress, ErasureStage, ErasuresRow, ScanPosition, Selection,
+};
 use boomerang_schema::rows::logouts::LogoutsRow;
 use boomerang_schema::rows::migration::{CopyPosition, ImportRow, ImportTotals, Outgoing};
 use boomerang_schema::rows::raft::VoteRow;
@@ -192,7 +195,7 @@ fn every_request() -> Vec<Request> {
             request_id: hash,
             reason: CloseReason::Undelivered,
         }))),
-        Request::EndRequest(hash, Some("a".into())),
+        Request::EndRequest(hash, owner.namespace, Some("a".into())),
         Request::DigestMarker(7),
     ];
     requests.extend(administer);
@@ -388,6 +391,28 @@ fn destination_id() -> DestinationId {
     DestinationId { namespace: NamespaceId::DEFAULT, name: "crm".parse().unwrap() }
 }
 
+fn label_hash() -> boomerang_core::LabelHash {
+    boomerang_core::LabelHash::new("customer", "42")
+}
+
+fn erasures() -> ErasuresRow {
+    let position =
+        ScanPosition { layout: (1, 2), shards_done: 3, cursor: "key".into(), has_found: true };
+    let erasure = |stage| Erasure {
+        id: 7,
+        selection: Selection { namespace: NamespaceId::DEFAULT, label: Some(label_hash()) },
+        name: Default::default(),
+        dry_run: false,
+        client: "admin".parse().unwrap(),
+        started_ms: 4,
+        updated_ms: 5,
+        cleanup: 6,
+        progress: ErasureProgress { updates: 2, stage, counts: [1; 8] },
+    };
+    let stages = [ErasureStage::Scanning(position), ErasureStage::Cleaning, ErasureStage::Done];
+    ErasuresRow { version: 6, erasures: stages.map(erasure).into() }
+}
+
 fn bulk_changes() -> BulkRow {
     let actions = [BulkAction::Cancel, BulkAction::Pause, BulkAction::Resume, BulkAction::Trigger];
     let states = [BulkState::Running, BulkState::Done, BulkState::Stopped, BulkState::Failed];
@@ -397,6 +422,7 @@ fn bulk_changes() -> BulkRow {
             action,
             resource: BulkResource::Tasks,
             filter: "filter".into(),
+            labels: vec![label_hash()],
             dry_run: true,
         },
         client: "orders".parse().unwrap(),
@@ -520,7 +546,14 @@ pub fn fill(store: &Store) {
     put(
         store,
         Key::idempotency(GROUP, key),
-        &IdempotencyRow { owner, id: id(), due_ms: 5, expires_ms: 50, request_hash: Some([8; 8]) },
+        &IdempotencyRow {
+            owner,
+            id: id(),
+            due_ms: 5,
+            expires_ms: 50,
+            request_hash: Some([8; 8]),
+            labels: vec![label_hash()],
+        },
     );
     put(store, Key::idempotency_expiry(GROUP, 50, key), &vec![key]);
     put(store, Key::schedule(GROUP, key), &ScheduleRow { task: id(), replaced: vec![id()] });
@@ -533,6 +566,7 @@ pub fn fill(store: &Store) {
     );
     put(store, Key::child_tasks(GROUP, id()), &ChildTasksRow(vec![id()]));
     let history = HistoryRow {
+        labels: vec![label_hash()],
         owner,
         ended: OccurrenceEnd::Acknowledged,
         count: 1,
@@ -594,9 +628,13 @@ pub fn fill(store: &Store) {
     put(store, Key::dead_letter(GROUP, dead_letter_id), &dead_letter);
     put(store, Key::client_dead_letter(GROUP, owner, dead_letter_id), &());
     put(store, Key::skipped_entry(GROUP, 2), &());
+    put(store, Key::erasures(), &erasures());
+    put(store, Key::erasing(GROUP), &erasures().erasing());
     let token = boomerang_core::Fence { term: 1, seq: 2 };
     let claimed = RequestRow::Claimed { token, jobs: vec![id()], is_repeated: true };
-    for (period, row) in (1..).zip([RequestRow::Begun, RequestRow::Answered("a".into()), claimed]) {
+    for (period, row) in
+        (1..).zip([RequestRow::Begun, RequestRow::Answered(owner.namespace, "a".into()), claimed])
+    {
         put(store, Key::recent_request(GROUP, period, IdempotencyHash([7; 16])), &row);
     }
     put(store, Key::applied(GROUP), &Applied { term: 1, index: 3 });

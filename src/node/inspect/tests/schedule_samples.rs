@@ -60,6 +60,7 @@ pub fn fill(store: &Store) {
     };
     put(store, Key::cursor(group, id()), &cursor);
     let history = HistoryRow {
+        labels: Vec::new(),
         timing: Some(timetable_cursor.to_history(Some(Reason::Superseded))),
         ..history
     };

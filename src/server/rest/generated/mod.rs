@@ -122,6 +122,8 @@ pub(super) const ENDPOINTS: &[Endpoint] = endpoints![
     verify_group,
     rebalance_cluster,
     get_load,
+    start_erasure,
+    list_erasures,
     get_rebalance,
     cancel_rebalance,
     get_activity,
@@ -2264,6 +2266,51 @@ async fn get_load(caller: HttpCaller) -> Result<Response, Failure> {
     }
     .ok_or_else(Failure::incomplete)?;
     Ok(json_response(StatusCode::OK, &ClusterLoad::from(response)))
+}
+
+/// Erase a namespace, or everything with a label
+///
+/// This cannot be stopped or undone. `GET /v1/erasures` shows when the data is gone from the disks
+/// of all nodes. Set `dry_run` to count first.
+#[endpoint(
+    post, path = "/v1/erasures", tag = "cluster",
+    request_body = NewErasure,
+    responses((status = 200, description = "The erasure, which continues in the cluster", body = Erasure))
+)]
+async fn start_erasure(
+    caller: HttpCaller,
+    Json(new_erasure): Json<NewErasure>,
+) -> Result<Response, Failure> {
+    let request = new_erasure.into_message();
+    let action = Some(proto::cluster_request::Action::Erase(request));
+    let request = proto::ClusterRequest { action };
+    let response = caller.call(request).await?;
+    let response = match response.body {
+        Some(proto::cluster_response::Body::Erasure(part)) => Some(part),
+        _ => None,
+    }
+    .ok_or_else(Failure::incomplete)?;
+    Ok(json_response(StatusCode::OK, &Erasure::from(response)))
+}
+
+/// List erasures
+///
+/// Returns all unfinished erasures, and the last 100 others.
+#[endpoint(
+    get, path = "/v1/erasures", tag = "cluster",
+    responses((status = 200, description = "The erasures, newest first", body = Erasures))
+)]
+async fn list_erasures(caller: HttpCaller) -> Result<Response, Failure> {
+    let request = proto::ErasuresRequest::default();
+    let action = Some(proto::cluster_request::Action::Erasures(request));
+    let request = proto::ClusterRequest { action };
+    let response = caller.call(request).await?;
+    let response = match response.body {
+        Some(proto::cluster_response::Body::Erasures(part)) => Some(part),
+        _ => None,
+    }
+    .ok_or_else(Failure::incomplete)?;
+    Ok(json_response(StatusCode::OK, &Erasures::from(response)))
 }
 
 /// Get the progress of a rebalance

@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
 use boomerang_base::files::if_found;
-use boomerang_core::{InstantMs, ItemId, NamespaceId};
+use boomerang_core::{InstantMs, ItemId, NamespaceId, QueueName};
 use boomerang_wire::peer::LogPiece;
 use boomerang_wire::proto::LogChunk;
 
@@ -277,6 +277,38 @@ impl LogDirectory {
         self.queues.keys().cloned().collect()
     }
 
+    /// The namespace's jobs that have a log here.
+    pub fn jobs(&self, namespace: NamespaceId) -> BTreeSet<(QueueName, ItemId)> {
+        let queues = self.queues.iter().filter(|(id, _)| id.0 == namespace);
+        let jobs = queues.flat_map(|((_, queue), files)| {
+            files.segments.keys().map(|name| (queue.clone(), name.job))
+        });
+        jobs.collect()
+    }
+
+    /// Deletes the logs of all attempts of a job.
+    pub fn delete(&mut self, id: &QueueId, job: ItemId) -> io::Result<()> {
+        let Some(queue) = self.queues.get_mut(id) else { return Ok(()) };
+        let names = queue.segments.range(SegmentName { job, claim: 0, start: 0 }..);
+        for name in Vec::from_iter(names.map(|(name, _)| *name).take_while(|name| name.job == job))
+        {
+            // A file that cannot be deleted stays in the index, so that the next call fails too.
+            if_found(fs::remove_file(queue.file(name)))?;
+            queue.remove_from_index(name);
+        }
+        self.remove_if_empty(id);
+        Ok(())
+    }
+
+    /// Removes the directory of a queue that has no logs.
+    fn remove_if_empty(&mut self, id: &QueueId) {
+        if let Some(queue) = self.queues.get(id).filter(|queue| queue.segments.is_empty()) {
+            // Fails harmlessly if the directory contains unrelated files.
+            let _ = fs::remove_dir(&queue.path);
+            self.queues.remove(id);
+        }
+    }
+
     /// Stores the bytes that this node does not have yet, then enforces the size limits. `offset`
     /// plus the length of `chunks` must fit in a `u64`.
     pub fn append(
@@ -351,11 +383,7 @@ impl LogDirectory {
         });
         let expired_segments: Vec<SegmentName> = expired_segments.take(REMOVALS_MAX).collect();
         expired_segments.iter().try_for_each(|name| queue.remove(*name))?;
-        if queue.segments.is_empty() {
-            // Fails harmlessly if the directory contains unrelated files.
-            let _ = fs::remove_dir(&queue.path);
-            self.queues.remove(id);
-        }
+        self.remove_if_empty(id);
         Ok(self.enforce_limits(id, retention)? || expired_segments.len() == REMOVALS_MAX)
     }
 

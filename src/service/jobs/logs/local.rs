@@ -4,7 +4,7 @@
 //! File access is serialized, so job logs use one thread and one open file regardless of how many
 //! jobs are running. Writes are not fsynced, which keeps each operation short.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use std::time::Duration;
 use boomerang_base::blocking;
 use boomerang_base::budget::Budgets;
 use boomerang_core::locks::Mutex;
-use boomerang_core::{ItemId, NamespaceId, Owner};
+use boomerang_core::{ItemId, NamespaceId, Owner, QueueName};
 use boomerang_dispatch::propose::DiskState;
 use boomerang_schema::StoreError;
 use boomerang_store::data_dir::job_logs_path;
@@ -70,6 +70,21 @@ impl Logs {
             replicas: settings.replicas,
             last_failure: Mutex::default(),
         })
+    }
+
+    /// The namespaces that have logs on this node.
+    pub(crate) async fn namespaces(&self) -> BTreeSet<NamespaceId> {
+        self.dir.lock().await.queues().into_iter().map(|(namespace, _)| namespace).collect()
+    }
+
+    /// The namespace's jobs that have a log on this node.
+    pub(crate) async fn jobs(&self, namespace: NamespaceId) -> BTreeSet<(QueueName, ItemId)> {
+        self.dir.lock().await.jobs(namespace)
+    }
+
+    /// Deletes this node's copies of a job's logs.
+    pub(crate) async fn delete(&self, queue: QueueId, job: ItemId) -> Result<(), Problem> {
+        self.with_dir(move |dir| dir.delete(&queue, job)).await
     }
 
     fn append_signal(&self, job: ItemId) -> &watch::Sender<()> {

@@ -244,7 +244,7 @@ fn each_compensation_gets_the_longest_timeout() {
 /// Runs a random graph with random failures and cancellations, and retries it until it succeeds.
 /// Models the receivers as the set of steps whose effect is in place, and checks each call and each
 /// outcome against that set.
-fn check_effects(rng: &mut StdRng) -> Result<(), String> {
+pub(super) fn check_effects(rng: &mut StdRng) -> Result<Vec<Bytes>, String> {
     let count = rng.random_range(1..8usize);
     let mut steps = Vec::new();
     let mut ancestors = Vec::<BTreeSet<usize>>::new();
@@ -310,8 +310,9 @@ fn check_effects(rng: &mut StdRng) -> Result<(), String> {
         shard.control(id, retry_from(None));
     }
     ensure(effects.len() == count, "a step was not repeated")?;
+    let log = shard.log.clone();
     shard.assert_pruned_after_retention(&[id]);
-    Ok(())
+    Ok(log)
 }
 
 #[test]
