@@ -225,6 +225,7 @@ pub fn local_status(cluster: &Cluster, clock: &dyn Clock) -> peer::NodeStatus {
     };
     let cleanup = cluster.disk_cleanup().read();
     status.cleanup_requested = cleanup.requested;
+    status.cleanup_namespaces.clone_from(&cleanup.namespaces);
     status.cleanup_completed = cleanup.completed(cluster.groups());
     status.cleanup_activity.clone_from(&cleanup.activity);
     drop(cleanup);

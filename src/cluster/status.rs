@@ -27,6 +27,8 @@ pub(crate) const VOTER_LAG_MAX: u64 = 64;
 pub struct DiskCleanup {
     /// Set on the system shard's leader: the cleanup that it asks of all nodes.
     pub requested: u64,
+    /// The numbers of the namespaces that the request concerns.
+    pub namespaces: Vec<u32>,
     /// The last cleanup that this process has completed, and the replicas that it stored then.
     pub completed: (u64, BTreeMap<GroupId, ReplicaId>),
     /// What the cleanup in progress is doing or waiting for.

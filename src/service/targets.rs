@@ -242,7 +242,6 @@ impl TaskTargets {
         let task = delivery.task;
         let step = origin.step;
         let traceparent = delivery.headers.as_deref().and_then(Headers::traceparent);
-        // The task of a step is named after the step, which says nothing about the child run.
         // A step's task is named after the step, which is no name for the child run.
         let name = origin.tags.name().filter(|_| step.is_none());
         let mut request = PlaceRunRequest {

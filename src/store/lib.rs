@@ -61,7 +61,7 @@ use boomerang_schema::keys::{Key, RowKey, RowVisitor, ScanRows};
 use boomerang_schema::overlay::{Rows, Write};
 use boomerang_schema::rows::Applied;
 use boomerang_schema::rows::lineage::PairingRow;
-use boomerang_schema::table::LogRow;
+use boomerang_schema::table::{LogRow, StateRow};
 use boomerang_schema::{StoreError, codec};
 use corruption::LatentCorruption;
 use engine::{BorrowedRow, Engine, PinnedRows};
@@ -239,8 +239,15 @@ impl Store {
 
     /// The last applied entry of `group` in the state that would survive a power loss now.
     pub fn durable_applied(&self, group: GroupId) -> Result<Option<Applied>, StoreError> {
-        let value = self.engine.get_durable_state(&Key::applied(group))?;
-        value.map(|bytes| codec::decode(&bytes)).transpose()
+        self.read_durable(&Key::applied(group))
+    }
+
+    /// Reads a row of the state that would survive a power loss now.
+    pub fn read_durable<K: StateRow>(
+        &self,
+        key: &RowKey<K>,
+    ) -> Result<Option<K::Value>, StoreError> {
+        self.engine.get_durable_state(key)?.map(|bytes| codec::decode(&bytes)).transpose()
     }
 
     /// Makes everything applied so far durable. Waits for the flush only if `wait` is set.

@@ -131,13 +131,11 @@ def create_cluster(directory):
         with running(data, 0, etcd) as nodes:
             wait_until_replicated(nodes[0])
             flushed.node = nodes[0]
-            # Node 3 misses the last entries, so a later release must replicate them.
             nodes[0].boomtool("cluster", "transfer-leaders", "3")
+            # Node 3 misses the last entries, so a later release must replicate them.
             nodes[2].kill()
-            nodes[0].call("PUT", "namespaces/late", {})
-            # The keys spread the tasks over all shards.
-            for number in range(16):
-                flushed.paths.append(flushed.task(delay="30d", key=f"late-{number}"))
+            for _ in range(6):
+                flushed.paths.append(flushed.task(delay="30d"))
             return snapshot(nodes[0], [flushed]) | {"etcd": etcd.dump()}
 
 

@@ -54,7 +54,7 @@ impl ErasuresRow {
 pub struct Erasure {
     /// Random.
     pub id: u64,
-    /// Its label is zeroed once the scan has ended, because a hash would confirm a guess.
+    /// Its label is zeroed once it is done, because a hash would confirm a guess.
     pub selection: Selection,
     /// The namespace's name.
     pub name: NamespaceName,
@@ -94,16 +94,17 @@ pub struct ErasureProgress {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ErasureStage {
     Scanning(ScanPosition),
-    /// The rows are deleted, and the nodes are rewriting their files.
-    Cleaning,
+    /// The rows are deleted, and the nodes are rewriting their files. Has the last rollback, as in
+    /// [`ScanPosition::layout`].
+    Cleaning(InstantMs),
     Done,
 }
 
 /// The data shards are scanned in order, and then the system shard.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ScanPosition {
-    /// The cluster's last slot migration and last rollback when the scan began. Either can put rows
-    /// into a shard that is done, so the scan starts again after one.
+    /// The cluster's last slot migration and the last rollback of any shard when the scan began.
+    /// Either can put rows into a shard that is done, so the scan starts again after one.
     pub layout: (u64, InstantMs),
     pub shards_done: u16,
     /// The next key, without its group.

@@ -4,7 +4,7 @@
 //! A worker *records* a step by reporting it to the server. A job is *replayed* when it is retried
 //! after it has ended.
 
-use boomerang_core::{ClientNumber, InstantMs, ItemId};
+use boomerang_core::{ClientNumber, InstantMs, ItemId, LabelHash, NamespaceId};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
@@ -232,11 +232,14 @@ impl JobStepRow {
 }
 
 /// The steps of a removed job that have not been deleted yet.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RemovedStepsRow {
     pub count: u32,
     /// The time of the job deadline that continues the deletion.
     pub removed_ms: InstantMs,
+    /// The job's namespace and labels, by which an erasure selects the steps.
+    pub namespace: NamespaceId,
+    pub labels: Vec<LabelHash>,
 }
 
 /// The call that started a child job.

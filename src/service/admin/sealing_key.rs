@@ -49,6 +49,8 @@ pub(crate) async fn init(node: &Node) -> Result<(), SealingKeyError> {
     if let Some(keys) = read_keys(node)? {
         node.keyring.load(&keys)?;
     }
+    let flushed = node.store.read_durable(&Key::access_meta())?.and_then(|meta| meta.sealing);
+    node.cluster.durable_data_key().store(flushed.map_or(0, |keys| keys.active), Ordering::Relaxed);
     advance(node).await.map(drop)
 }
 

@@ -28,11 +28,12 @@ pub struct NewErasure {
 }
 
 impl NewErasure {
-    /// Whether `erasure` is still doing what this one asks for.
+    /// Whether `erasure` is still doing what this one asks for. After its scan, new items can have
+    /// the label.
     pub fn repeats(&self, erasure: &Erasure) -> bool {
         (&erasure.name, erasure.selection.label, erasure.dry_run)
             == (&self.namespace, self.label, self.dry_run)
-            && !erasure.is_done()
+            && if self.label.is_some() { erasure.is_scanning() } else { !erasure.is_done() }
     }
 }
 
@@ -101,12 +102,12 @@ impl Shard<'_, '_> {
         let was_deleting = erasure.is_deleting();
         erasure.progress = progress;
         erasure.updated_ms = self.meta.now_ms;
-        if !erasure.is_scanning() {
+        if erasure.is_done() {
             erasure.selection.label = erasure.selection.label.map(|_| LabelHash::default());
         }
-        if was_deleting && !erasure.is_deleting() {
+        if was_deleting != erasure.is_deleting() {
             row.version = self.meta.now_ms.max(row.version.max(self.meta.rollback_ms) + 1);
-            erasure.cleanup = row.version;
+            erasure.cleanup = if was_deleting { row.version } else { 0 };
         }
         self.rows.put(Key::erasures(), &row);
         Ok(Reply::Done)

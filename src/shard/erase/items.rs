@@ -32,6 +32,10 @@ impl Shard<'_, '_> {
         match parsed {
             StateKey::Task(key) => self.erase_task(selection, key.id, &decode(value)?)?,
             StateKey::Job(key) => self.erase_job(selection, key.id, &decode(value)?)?,
+            StateKey::RemovedSteps(table::RemovedSteps { id }) => {
+                self.continue_step_removal(id)?;
+                return Ok(!self.rows.contains(&key)?);
+            }
             StateKey::Run(key) => return self.erase_run(selection, key.id),
             StateKey::DeadLetter(key) => self.delete_dead_letter(key.id, &decode(value)?)?,
             StateKey::Idempotency(key) => self.delete_idempotency_key(key.hash, &decode(value)?)?,

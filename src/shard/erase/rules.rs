@@ -7,6 +7,7 @@ use boomerang_schema::codec::decode;
 use boomerang_schema::keys::{Key, Rows};
 use boomerang_schema::rows::erasure::{ErasedKind, Selection};
 use boomerang_schema::rows::feed::{FeedContent, FeedEntryRow};
+use boomerang_schema::rows::job_steps::RemovedStepsRow;
 use boomerang_schema::rows::jobs::JobRow;
 use boomerang_schema::rows::requests::RequestRow;
 use boomerang_schema::rows::workflows::{RunRow, WorkflowTaskKind};
@@ -44,6 +45,10 @@ impl Selector<'_> {
         Ok(match key {
             K::Task(key) => self.task_rule(key.id, &decode(value)?)?,
             K::Job(_) => erase_if(self.selects_job(&decode(value)?), ErasedKind::Job),
+            K::RemovedSteps(_) => {
+                let RemovedStepsRow { namespace, labels, .. } = decode(value)?;
+                erase_if(selection.covers(namespace, &labels), None)
+            }
             K::Run(_) => erase_if(self.selects_run(&decode(value)?), ErasedKind::Run),
             K::DeadLetter(_) => {
                 let DeadLetterRow { owner, tags, is_job, .. } = decode(value)?;
@@ -126,7 +131,7 @@ impl Selector<'_> {
             K::HistoryByTag(_) | K::FinishedTaskKey(_) => Rule::WithItem,
             // With a job, its concurrency key or its partition.
             K::JobInput(_) | K::JobAttempt(_) | K::JobOutput(_) | K::JobStep(_) => Rule::WithItem,
-            K::RemovedSteps(_) | K::Lane(_) | K::OrderHolder(_) | K::EndedJob(_) => Rule::WithItem,
+            K::Lane(_) | K::OrderHolder(_) | K::EndedJob(_) => Rule::WithItem,
             K::JobIdempotency(_) | K::JobKey(_) | K::WaitingJob(_) => Rule::WithItem,
             K::DelayedJob(_) | K::JobByState(_) | K::RetryingJob(_) => Rule::WithItem,
             K::JobByKey(_) | K::JobByLabel(_) | K::JobDeadline(_) => Rule::WithItem,

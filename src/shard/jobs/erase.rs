@@ -7,12 +7,11 @@ use boomerang_schema::rows::erasure::Selection;
 use boomerang_schema::rows::jobs::JobRow;
 
 use super::JobEffect;
-use super::steps::CLEANUP_BATCH_STEPS;
 use crate::Shard;
 use crate::usage::add;
 
 impl Shard<'_, '_> {
-    /// Removes a job in any state. Its children have its labels, and so are erased separately.
+    /// Removes a job in any state. Its children, and its steps if it has many, are erased separately.
     pub(crate) fn erase_job(
         &mut self,
         selection: Selection,
@@ -26,9 +25,6 @@ impl Shard<'_, '_> {
             }
         }
         self.remove_job(id, job)?;
-        for _ in 0..job.step_count().div_ceil(CLEANUP_BATCH_STEPS) {
-            self.continue_step_removal(id)?;
-        }
         // An idle key would otherwise stay for as long as it could hold back a new job.
         if let Some(hash) = job.spec.concurrency_hash() {
             let key = self.concurrency_key(job.partition, hash, &job.spec.concurrency_key)?;

@@ -20,7 +20,7 @@
 //! 3. If a step ends while the job runs, the job's next suspension ends at once. A wakeup is
 //!    therefore never lost, but may be spurious.
 
-use boomerang_core::{Due, InstantMs, ItemId, JobState, Retry};
+use boomerang_core::{Due, InstantMs, ItemId, JobState, LabelHash, Retry};
 use boomerang_faults::Fault;
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
@@ -352,6 +352,13 @@ impl Shard<'_, '_> {
         if let Err(rejection) = check_step_limits(steps, &open) {
             return Ok(JobReply::Rejected(rejection));
         }
+        let calls_erased_child = |step: &&NewStep| match &step.action {
+            StepAction::Call(call) => self.is_erasing(job.owner.namespace, Some(&call.tags)),
+            _ => false,
+        };
+        if open.iter().any(calls_erased_child) {
+            return Ok(JobReply::Rejected(JobRejection::Erasing));
+        }
         let has_open_steps = !open.is_empty();
         let has_progress = open.iter().any(|step| !matches!(step.action, StepAction::Fail(_)));
         let rows = self.change_steps(lease.id, &mut job, |shard, job| {
@@ -637,13 +644,15 @@ impl Shard<'_, '_> {
                 .for_each(|step| self.rows.delete(Key::job_step(self.group, id, step)));
         }
         let removed_ms = self.meta.now_ms;
-        self.rows.put(Key::removed_steps(self.group, id), &RemovedStepsRow { count, removed_ms });
+        let labels = LabelHash::all(Some(&job.spec.tags));
+        let row = RemovedStepsRow { count, removed_ms, namespace: job.owner.namespace, labels };
+        self.rows.put(Key::removed_steps(self.group, id), &row);
         self.rows.put(Key::job_deadline(self.group, DeadlineKind::Cleanup, removed_ms, id), &());
         self.emit_job_effect(JobEffect::Deadline(DeadlineKind::Cleanup, removed_ms));
     }
 
     /// Deletes more of the steps of a removed job.
-    pub(super) fn continue_step_removal(&mut self, id: ItemId) -> Result<(), StoreError> {
+    pub(crate) fn continue_step_removal(&mut self, id: ItemId) -> Result<(), StoreError> {
         let group = self.group;
         let Some(row) = self.rows.get(&Key::removed_steps(group, id))? else { return Ok(()) };
         let count = row.count.saturating_sub(CLEANUP_BATCH_STEPS);

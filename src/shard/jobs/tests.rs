@@ -64,13 +64,20 @@ fn submission(job: NewJob, length_max: u64) -> JobRequest {
     })
 }
 
+/// Lease tokens depend on the entries' indexes.
+fn decode_log(log: &[Bytes]) -> impl Iterator<Item = Batch> {
+    (0..).zip(log).map(|(index, entry)| Batch {
+        entry: Applied { term: 1, index },
+        ..Batch::decode(entry).unwrap()
+    })
+}
+
 /// Applies a whole log in a single write batch and returns the resulting rows.
 pub(crate) fn replay(log: &[Bytes]) -> MemoryRows {
     let mut rows = MemoryRows::default();
     let mut meta = ShardMetaRow::default();
     let mut overlay = Overlay::new(&rows);
-    for (index, entry) in (0..).zip(log) {
-        let batch = Batch { entry: Applied { term: 1, index }, ..Batch::decode(entry).unwrap() };
+    for batch in decode_log(log) {
         crate::apply(GroupId(1), &mut overlay, &mut meta, batch).unwrap();
     }
     rows.store(overlay.into_writes());
@@ -595,8 +602,9 @@ fn erasing_jobs_keeps_the_invariants_and_leaves_no_row() {
     for seed in rounds(3) {
         let rng = &mut seed.rng();
         let mut shard = TestShard::simulate(200, rng).unwrap();
-        let log = shard.log.iter().map(|entry| Batch::decode(entry).unwrap()).collect();
-        check_erasures(log, OWNER.namespace, ("x", "1"), rng);
+        for _ in 0..3 {
+            check_erasures(decode_log(&shard.log).collect(), OWNER.namespace, ("x", "1"), rng);
+        }
         let mut eraser = Eraser::new(OWNER.namespace, Some(("x", "1")));
         while let Some(request) = eraser.next(&shard.rows, rng) {
             shard.apply(1, request);

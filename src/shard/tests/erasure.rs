@@ -98,7 +98,15 @@ pub(crate) fn check_erasures(
             assert!(erased_label.is_none() || lost.is_none(), "{lost:?} has no label");
             shard.apply_unvalidated(log.by_ref().take(rng.random_range(0..3)).collect());
         }
-        assert!(!items(&shard.rows, label).values().any(|has_label| *has_label));
+        if erased_label.is_some() {
+            // The shard keeps rejecting the label, so no later request can bring it back.
+            let mut later = shard.clone();
+            for batch in std::iter::once(Batch::default()).chain(log.clone()) {
+                later.apply_unvalidated(vec![batch]);
+                assert!(!items(&later.rows, label).values().any(|has_label| *has_label));
+                assert_eq!(eraser.next(&later.rows, rng), None);
+            }
+        }
     }
     // Some logs also have requests for the system shard.
     let left = shard.rows.0.keys().map(|key| StateKey::parse(key.as_ref()).unwrap());

@@ -68,9 +68,10 @@ impl TestShard {
     fn apply_unvalidated(&mut self, batches: Vec<Batch>) -> Vec<Applied> {
         let mut overlay = Overlay::new(&self.rows);
         let mut meta = self.meta;
-        let batches = batches
-            .into_iter()
-            .map(|batch| Batch::decode(&batch.encode(0)).expect("an encoded batch should decode"));
+        let batches = batches.into_iter().map(|batch| Batch {
+            entry: batch.entry,
+            ..Batch::decode(&batch.encode(0)).expect("an encoded batch should decode")
+        });
         let applied = batches
             .map(|batch| {
                 apply(GROUP, &mut overlay, &mut meta, batch)

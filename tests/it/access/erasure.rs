@@ -339,11 +339,17 @@ fn erased_data_is_in_no_file_and_no_response() {
         eventually("the erasure starts", || api.cluster.run(&arguments).1.pop())["id"].take()
     };
     let ids = [start(&["gone", "--all"]), start(&["shop", "--label", &label])];
-    // One of these leads the system shard, and all others.
-    for node in 0..2 {
-        api.cluster.nodes[node].kill();
-        api.cluster.nodes[node].restart();
-    }
+    // These two lead all shards.
+    let restart_leaders = |api: &mut Api| {
+        for node in &mut api.cluster.nodes[..2] {
+            node.kill();
+            node.restart();
+        }
+    };
+    eventually("the erasure has deleted tasks", || {
+        (api.erasure(&ids[0])["counts"]["tasks"].as_u64() > Some(0)).then_some(())
+    });
+    restart_leaders(&mut api);
     eventually("the label is rejected", || {
         let job = json!({"queue": "idle", "handler": "h", "labels": {"customer": "@"}});
         (labeled.try_send(&api, "POST jobs", job).0 == StatusCode::CONFLICT).then_some(())
@@ -359,6 +365,7 @@ fn erased_data_is_in_no_file_and_no_response() {
     };
     wait_until(&api, "waiting_for", "node 3, which is down");
     assert!(!whole.files(&api.cluster.nodes[2]).is_empty());
+    restart_leaders(&mut api);
     api.cluster.nodes[2].restart();
     wait_until(&api, "state", "done");
 

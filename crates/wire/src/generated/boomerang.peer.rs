@@ -434,6 +434,9 @@ pub struct NodeStatus {
     /// What the node's disk cleanup is doing or waiting for. Empty if none is in progress.
     #[prost(string, tag = "70")]
     pub cleanup_activity: ::prost::alloc::string::String,
+    /// The namespaces in which something was erased before `cleanup_requested`.
+    #[prost(uint32, repeated, tag = "71")]
+    pub cleanup_namespaces: ::prost::alloc::vec::Vec<u32>,
 }
 /// One node's part of the rates in `boomerang.NamespaceLoad`.
 #[allow(clippy::all)]
@@ -1927,6 +1930,9 @@ pub struct EraseShardResponse {
     /// Indexed by `ErasedKind`.
     #[prost(uint64, repeated, tag = "3")]
     pub counts: ::prost::alloc::vec::Vec<u64>,
+    /// In response to `erasing`: when the shard was last restored or recovered, or 0.
+    #[prost(uint64, tag = "4")]
+    pub rollback_ms: u64,
 }
 /// Generated client implementations.
 #[cfg(feature = "grpc")]

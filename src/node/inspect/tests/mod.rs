@@ -409,7 +409,7 @@ fn erasures() -> ErasuresRow {
         cleanup: 6,
         progress: ErasureProgress { updates: 2, stage, counts: [1; 8] },
     };
-    let stages = [ErasureStage::Scanning(position), ErasureStage::Cleaning, ErasureStage::Done];
+    let stages = [ErasureStage::Scanning(position), ErasureStage::Cleaning(2), ErasureStage::Done];
     ErasuresRow { version: 6, erasures: stages.map(erasure).into() }
 }
 

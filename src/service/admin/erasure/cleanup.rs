@@ -4,22 +4,22 @@
 //! The node first applies every entry that the leaders have, and then replaces all of those files.
 //! It reports the result in its status and stores nothing, so a restart makes it begin again.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use boomerang_base::blocking;
+use boomerang_cluster::Cluster;
 use boomerang_cluster::nodes::current_statuses;
 use boomerang_cluster::status::find_group;
 use boomerang_core::{GroupId, ItemId, NamespaceId};
 use boomerang_schema::keys::Key;
-use boomerang_schema::rows::erasure::ErasureStage;
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::GetJobRequest;
 use tokio::time::{Instant, sleep};
 
-use super::{own_session, read};
+use super::own_session;
 use crate::node::Node;
 use crate::problem::Problem;
 use crate::{Service, jobs};
@@ -46,14 +46,12 @@ pub(crate) async fn run(service: Arc<Service>) {
     let cluster = &service.node.cluster;
     loop {
         sleep(POLL_INTERVAL).await;
-        let statuses = cluster.recent_statuses();
-        let requests = statuses.values().map(|peer| peer.status.cleanup_requested);
-        let requested = requests.fold(cluster.disk_cleanup().read().requested, u64::max);
+        let (requested, namespaces) = latest_request(cluster);
         if requested <= cluster.disk_cleanup().read().completed(cluster.groups()) {
             continue;
         }
         let replicas = cluster.groups().stored_replicas();
-        match Box::pin(clean(&service)).await {
+        match Box::pin(clean(&service, &namespaces)).await {
             Ok(()) => {
                 tracing::info!("removed erased data from the disk");
                 cluster.disk_cleanup().write().completed = (requested, replicas);
@@ -68,23 +66,43 @@ pub(crate) async fn run(service: Arc<Service>) {
     }
 }
 
+/// The number of the cleanup that this node or another asks for, and its namespaces.
+fn latest_request(cluster: &Cluster) -> (u64, Vec<NamespaceId>) {
+    let statuses = cluster.recent_statuses();
+    let own = cluster.disk_cleanup().read();
+    let requests = statuses
+        .values()
+        .map(|peer| (peer.status.cleanup_requested, &peer.status.cleanup_namespaces));
+    let (number, namespaces) = requests.fold((own.requested, &own.namespaces), Ord::max);
+    (number, namespaces.iter().copied().map(NamespaceId).collect())
+}
+
 fn report(node: &Node, activity: impl Into<String>) {
     node.cluster.disk_cleanup().write().activity = activity.into();
 }
 
-async fn clean(service: &Service) -> Result<(), Obstacle> {
+async fn clean(service: &Service, namespaces: &[NamespaceId]) -> Result<(), Obstacle> {
     let node = &service.node;
+    let clear_events = || namespaces.iter().for_each(|id| node.metrics.events.clear(*id));
+    clear_events();
     let indexes = catch_up(node).await?;
+    clear_events();
     let applied_at = SystemTime::now();
     purge_raft_log(node, &indexes).await?;
     report(node, "deleting job logs");
-    for namespace in affected_namespaces(service).await? {
-        node.metrics.events.clear(namespace);
-        delete_job_logs(service, namespace).await.map_err(|problem| Obstacle(problem.text))?;
+    for namespace in namespaces {
+        delete_job_logs(service, *namespace).await.map_err(|problem| Obstacle(problem.text))?;
     }
     let Some(reclaimer) = node.store.reclaimer() else { return Ok(()) };
-    report(node, "rewriting its tables");
-    let old_files = reclaimer.rewrite(applied_at).await?;
+    // The earlier steps stay done while this one waits, for example for a backup or for disk space.
+    let old_files = loop {
+        report(node, "rewriting its tables");
+        match reclaimer.rewrite(applied_at).await {
+            Ok(old_files) => break old_files,
+            Err(error) => report(node, error.to_string()),
+        }
+        sleep(RETRY_INTERVAL).await;
+    };
     let are_gone = async || Ok(blocking::in_place(|| !old_files.iter().any(|path| path.exists())));
     // Another try would rewrite the tables again, so wait for as long as it takes.
     while wait(node, "waiting for reads of the old tables to end", are_gone).await.is_err() {}
@@ -159,24 +177,11 @@ async fn purge_raft_log(node: &Node, indexes: &BTreeMap<GroupId, u64>) -> Result
     wait(node, "replacing the files of its Raft log", is_replaced).await
 }
 
-/// The namespaces in which something was erased. A drained node cannot tell, and takes all.
-async fn affected_namespaces(service: &Service) -> Result<BTreeSet<NamespaceId>, Obstacle> {
-    let node = &service.node;
-    if node.router.has_replica(GroupId::SYSTEM) {
-        let erasures = read(node)?.erasures.into_iter();
-        let cleaning = erasures.filter(|erasure| erasure.progress.stage == ErasureStage::Cleaning);
-        return Ok(cleaning.map(|erasure| erasure.selection.namespace).collect());
-    }
-    if node.cluster.table().values().any(|row| row.replica_on(node.cluster.node_id()).is_some()) {
-        return Err("waiting for its replica of the system shard".into());
-    }
-    Ok(service.logs.namespaces().await)
-}
-
 /// Deletes the logs of the namespace's jobs that no longer exist. Nobody can read such a log.
 async fn delete_job_logs(service: &Service, namespace: NamespaceId) -> Result<(), Problem> {
     let node = &service.node;
     let session = own_session(namespace);
+    // A drained node has no current slot map, so it cannot look jobs up.
     let deletes_all =
         node.suspensions().is_erased(namespace) || !node.router.has_replica(GroupId::SYSTEM);
     let exists = async |job: ItemId| {

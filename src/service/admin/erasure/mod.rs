@@ -139,7 +139,7 @@ fn to_proto(service: &Service, erasure: &Erasure) -> proto::Erasure {
     let shards = service.node.router.all_shards().count() as u32 + 1;
     let (state, shards_done) = match &erasure.progress.stage {
         ErasureStage::Scanning(position) => (State::Scanning, position.shards_done.into()),
-        ErasureStage::Cleaning => (State::Cleaning, shards),
+        ErasureStage::Cleaning(_) => (State::Cleaning, shards),
         ErasureStage::Done => (State::Done, shards),
     };
     let count = |kind: ErasedKind| erasure.progress.counts[kind as usize];

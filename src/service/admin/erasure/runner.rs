@@ -1,6 +1,6 @@
 //! Advances the erasures, on the leader of the system shard. Each gets one turn per round.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -41,8 +41,8 @@ enum Turn {
 #[derive(Default)]
 struct Runner {
     term: Option<u64>,
-    /// The version of the [`ErasingRow`] that all shards have, and the number of shards then.
-    distributed: (u64, usize),
+    /// The version of the [`ErasingRow`] that all shards have.
+    distributed: u64,
     /// When each erasure was first seen to be done with the data shards.
     scanned_at: BTreeMap<u64, Instant>,
 }
@@ -54,7 +54,7 @@ pub(crate) async fn run(service: Arc<Service>) {
         let term = service.node.router.leads(GroupId::SYSTEM);
         if term != runner.term {
             runner = Runner { term, ..Runner::default() };
-            service.node.cluster.disk_cleanup().write().requested = 0;
+            request_cleanup(&service.node, &[]);
             service.erasure_obstacles.lock().clear();
         }
         let has_advanced = term.is_some()
@@ -78,20 +78,32 @@ impl Runner {
         let rollback_ms = node.shard_meta(GroupId::SYSTEM)?.rollback_ms;
         let erasing = ErasingRow { version: row.version.max(rollback_ms), ..row.erasing() };
         let unfinished = Vec::from_iter(row.erasures.iter().filter(|erasure| !erasure.is_done()));
-        // Only then has each shard's log the last entry that the nodes must purge.
-        let distributed = self.distribute(node, &erasing).await;
-        if distributed.is_ok() {
-            let cleanups = unfinished.iter().map(|erasure| erasure.cleanup);
-            node.cluster.disk_cleanup().write().requested = cleanups.max().unwrap_or(0);
+        if unfinished.is_empty() && self.distributed == erasing.version {
+            request_cleanup(node, &[]);
+            return Ok(false);
+        }
+        let last_rollback = distribute(node, &erasing).await;
+        // Only now has each shard's log the last entry that the nodes must purge.
+        if last_rollback.is_ok() {
+            self.distributed = erasing.version;
+            let cleaning = unfinished.iter().filter(|erasure| erasure.cleanup > 0);
+            request_cleanup(node, &Vec::from_iter(cleaning.copied()));
         }
         let mut has_advanced = false;
         for erasure in unfinished {
-            let turn = match (&distributed, &erasure.progress.stage) {
+            let turn = match (&last_rollback, &erasure.progress.stage) {
                 (Err(problem), _) => Err(problem.clone()),
-                (Ok(()), ErasureStage::Scanning(position)) => {
-                    self.scan(node, erasure, position, rollback_ms).await
+                (Ok(last_ms), ErasureStage::Scanning(position)) => {
+                    self.scan(node, erasure, position, *last_ms).await
                 }
-                (Ok(()), _) => Ok(check_cleanup(node, erasure)),
+                (Ok(last_ms), stage) if *stage == ErasureStage::Cleaning(*last_ms) => {
+                    Ok(check_cleanup(node, erasure))
+                }
+                // A rollback may have brought rows back.
+                (Ok(_), _) => {
+                    let stage = ErasureStage::Scanning(ScanPosition::default());
+                    Ok(Turn::Advanced(ErasureProgress { stage, ..erasure.progress.clone() }))
+                }
             };
             match turn.unwrap_or_else(|problem| Turn::WaitingFor(problem.text)) {
                 Turn::Advanced(progress) => {
@@ -105,21 +117,6 @@ impl Runner {
             }
         }
         Ok(has_advanced)
-    }
-
-    /// Makes sure that every shard knows what is being erased.
-    async fn distribute(&mut self, node: &Arc<Node>, erasing: &ErasingRow) -> Result<(), Problem> {
-        let groups = scan_order(node);
-        let wanted = (erasing.version, groups.len());
-        if erasing.version == 0 || self.distributed == wanted {
-            return Ok(());
-        }
-        let erasing = codec::encode(node.store.formats().write_format(), erasing).into();
-        let request = EraseShardRequest { erasing, ..Default::default() };
-        let calls = groups.into_iter().map(|group| send(node, group, request.clone()));
-        join_all(calls).await.into_iter().try_for_each(|response| response.map(drop))?;
-        self.distributed = wanted;
-        Ok(())
     }
 
     async fn scan(
@@ -145,8 +142,11 @@ impl Runner {
         }
         let Some(&group) = scan_order(node).get(usize::from(position.shards_done)) else {
             self.scanned_at.remove(&erasure.id);
-            progress.stage =
-                if erasure.dry_run { ErasureStage::Done } else { ErasureStage::Cleaning };
+            progress.stage = if erasure.dry_run {
+                ErasureStage::Done
+            } else {
+                ErasureStage::Cleaning(rollback_ms)
+            };
             return Ok(Turn::Advanced(progress));
         };
         if group == GroupId::SYSTEM && !erasure.dry_run {
@@ -178,6 +178,23 @@ impl Runner {
         });
         Ok(Turn::Advanced(progress))
     }
+}
+
+/// Makes sure that every shard knows what is being erased. Returns the last rollback of any shard.
+async fn distribute(node: &Arc<Node>, erasing: &ErasingRow) -> Result<InstantMs, Problem> {
+    let erasing = codec::encode(node.store.formats().write_format(), erasing).into();
+    let request = EraseShardRequest { erasing, ..Default::default() };
+    let calls = scan_order(node).into_iter().map(|group| send(node, group, request.clone()));
+    let mut responses = join_all(calls).await.into_iter();
+    responses.try_fold(0, |last_ms, response| Ok(response?.rollback_ms.max(last_ms)))
+}
+
+/// Asks all nodes, through this node's status, to remove the data of these erasures.
+fn request_cleanup(node: &Node, erasures: &[&Erasure]) {
+    let namespaces = erasures.iter().map(|erasure| erasure.selection.namespace.0);
+    let mut cleanup = node.cluster.disk_cleanup().write();
+    cleanup.requested = erasures.iter().map(|erasure| erasure.cleanup).max().unwrap_or(0);
+    cleanup.namespaces = BTreeSet::from_iter(namespaces).into_iter().collect();
 }
 
 /// The system shard comes last, because the items in the others refer to its definitions.

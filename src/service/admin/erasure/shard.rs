@@ -30,9 +30,11 @@ pub(crate) async fn handle(
 ) -> Result<EraseShardResponse, Problem> {
     let group = u16::try_from(request.group).ok().filter(|group| *group <= SHARDS_MAX);
     let group = GroupId(group.ok_or_else(|| Problem::invalid("group", "must be a shard"))?);
+    node.require_readable(group).await?;
     if request.selection.is_empty() {
         configure(node, group, codec::decode(&request.erasing)?).await?;
-        return Ok(EraseShardResponse::default());
+        let rollback_ms = node.shard_meta(group)?.rollback_ms;
+        return Ok(EraseShardResponse { rollback_ms, ..Default::default() });
     }
     let selection: Selection = codec::decode(&request.selection)?;
     let mut counts = ErasedCounts::default();
@@ -55,7 +57,7 @@ pub(crate) async fn handle(
     if !node.router.serves_all() && !node.router.may_serve(group, Access::Read) {
         return Err(node.router.not_leader(group));
     }
-    Ok(EraseShardResponse { next, has_found, counts: counts.into() })
+    Ok(EraseShardResponse { next, has_found, counts: counts.into(), rollback_ms: 0 })
 }
 
 async fn configure(node: &Node, group: GroupId, erasing: ErasingRow) -> Result<(), Problem> {

@@ -72,11 +72,6 @@ impl Logs {
         })
     }
 
-    /// The namespaces that have logs on this node.
-    pub(crate) async fn namespaces(&self) -> BTreeSet<NamespaceId> {
-        self.dir.lock().await.queues().into_iter().map(|(namespace, _)| namespace).collect()
-    }
-
     /// The namespace's jobs that have a log on this node.
     pub(crate) async fn jobs(&self, namespace: NamespaceId) -> BTreeSet<(QueueName, ItemId)> {
         self.dir.lock().await.jobs(namespace)

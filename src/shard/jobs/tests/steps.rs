@@ -45,6 +45,12 @@ fn call() -> StepAction {
     }))
 }
 
+fn labeled_call() -> StepAction {
+    let StepAction::Call(mut call) = call() else { unreachable!() };
+    call.tags = Tags::new("child", [("x".to_owned(), "1".to_owned())]).unwrap();
+    StepAction::Call(call)
+}
+
 /// More steps than one request deletes.
 fn many_steps() -> Vec<NewStep> {
     (1..=70).map(|occurrence| NewStep { occurrence, ..step("many", run()) }).collect()
@@ -81,7 +87,8 @@ pub(super) fn random_step(rng: &mut StdRng) -> NewStep {
         3 => StepAction::Wait(None),
         4 => fail(None),
         5 => fail(Some(1)),
-        _ => call(),
+        6 => call(),
+        _ => labeled_call(),
     };
     NewStep { occurrence: rng.random_range(1..3), ..step(NAMES.choose(rng).unwrap(), action) }
 }
