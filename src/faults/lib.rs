@@ -76,6 +76,8 @@ faults! {
     IgnoreMigrationWatermarks = "ignore-migration-watermarks",
     /// A migration's source does not log the changes that are made while its slots are copied.
     DropMigratedChange = "drop-migrated-change",
+    /// A leader reports an entry with an unknown outcome as not stored, if another was in flight.
+    DisownOverlappingEntry = "disown-overlapping-entry",
     /// A leader writes its newest storage format before all nodes can read it.
     UpgradeFormatEarly = "upgrade-format-early",
     /// A due-time index scan misses new rows that sort before the index's recorded start

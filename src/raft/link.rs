@@ -74,6 +74,8 @@ pub(crate) struct Link {
     last_unreachable: Option<Instant>,
     /// From the peer's last response.
     peer_broken_links: Option<u32>,
+    /// The durations of the latest lease requests, newest first.
+    round_trips: [Duration; 8],
 }
 
 impl Link {
@@ -137,6 +139,16 @@ impl Link {
             self.is_one_way = result.is_ok_and(|response| !response.reaches_caller);
             self.peer_broken_links = result.ok().map(|response| response.broken_links);
         }
+    }
+
+    pub fn record_round_trip(&mut self, duration: Duration) {
+        self.round_trips.rotate_right(1);
+        self.round_trips[0] = duration;
+    }
+
+    /// The shortest recent round trip, which has the least waiting for a CPU. Zero on a new link.
+    pub fn round_trip(&self) -> Duration {
+        self.round_trips.into_iter().min().unwrap_or_default()
     }
 
     /// Counts as progress, because on a slow link a probe can wait behind entries that do arrive.

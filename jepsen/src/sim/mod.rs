@@ -122,6 +122,9 @@ pub const JOBS_SEED_END: u64 = JOBS_SEED + FLOWS_SEED / 2;
 const JOBS_WARM_UP: Duration = Duration::from_millis(1_500);
 /// The first seed with mixed failover timeouts. From here on, every fifth seed has them.
 pub const MIXED_FAILOVER_SEED: u64 = 385;
+/// The first seed with distant nodes. From here on, every third seed has them.
+pub const DISTANT_SEED: u64 = 3 * FLOWS_SEED;
+const DISTANCE: Duration = Duration::from_millis(15);
 /// In ascending order. The longest is shorter than many partitions, so that those still cause
 /// elections.
 const MIXED_FAILOVER_TIMEOUTS: [Duration; 3] =
@@ -185,6 +188,8 @@ pub struct Plan {
     pub state_loss: Option<StateLoss>,
     /// Whether a node gets a random `--failover-timeout` each time it starts.
     pub mixed_failover: bool,
+    /// Added to the one-way latency between nodes. With it, leaders have several entries in flight.
+    pub distance: Duration,
     /// Deliberate bugs to inject into every node.
     pub inject: Vec<Fault>,
 }
@@ -226,6 +231,11 @@ impl Plan {
                 _ => None,
             },
             mixed_failover: seed >= MIXED_FAILOVER_SEED && seed.is_multiple_of(5),
+            distance: if seed >= DISTANT_SEED && seed.is_multiple_of(3) {
+                DISTANCE
+            } else {
+                Duration::ZERO
+            },
             inject: Vec::new(),
         }
     }

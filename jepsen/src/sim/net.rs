@@ -62,6 +62,7 @@ pub struct Net {
 
 struct NetInner {
     seed: u64,
+    distance: Duration,
     connections: u64,
     /// Number of active faults that cut each link.
     cut: BTreeMap<Link, u32>,
@@ -128,8 +129,10 @@ fn decrement(counts: &mut BTreeMap<Link, u32>, link: Link) -> bool {
 }
 
 impl Net {
-    pub fn new(seed: u64) -> Self {
+    /// `distance` is added to the one-way latency of every link.
+    pub fn new(seed: u64, distance: Duration) -> Self {
         let inner = NetInner {
+            distance,
             seed,
             connections: 0,
             cut: BTreeMap::new(),
@@ -289,7 +292,7 @@ impl Net {
     fn latency(&self, link: Link, rng: &mut SmallRng) -> Duration {
         let (min_ms, max_ms) =
             if self.lock().slow.contains_key(&link) { SLOW_LATENCY_MS } else { LATENCY_MS };
-        Duration::from_millis(rng.random_range(min_ms..max_ms))
+        Duration::from_millis(rng.random_range(min_ms..max_ms)) + self.lock().distance
     }
 
     fn connect(&self, from: (NodeId, IncarnationId), to: NodeId) -> io::Result<PeerConnection> {

@@ -92,7 +92,7 @@ impl World {
         let skipped_us = Arc::new(AtomicU64::new(0));
         let recorder =
             Recorder::new(START_MS, SimClock { started, skipped_us: skipped_us.clone() });
-        let net = Net::new(derive_rng(seed, 1).random());
+        let net = Net::new(derive_rng(seed, 1).random(), plan.distance);
         let receivers = Arc::new(Receivers::new(recorder.clone(), derive_rng(seed, 2)));
         let applied = Arc::new(Notify::new());
         let placement = Placement::new(&plan);

@@ -7,8 +7,8 @@ use std::time::Duration;
 use boomerang_faults::Fault;
 use jepsen::sim::scale::{self, ScaleSettings, Stage};
 use jepsen::sim::{
-    BatchSettings, FLOWS_SEED, FlowPlan, JOBS_SEED, JOBS_SEED_END, KEYS_SEED, MIXED_FAILOVER_SEED,
-    NodeFault, Outcome, Plan, StateLoss, run, run_batch,
+    BatchSettings, DISTANT_SEED, FLOWS_SEED, FlowPlan, JOBS_SEED, JOBS_SEED_END, KEYS_SEED,
+    MIXED_FAILOVER_SEED, NodeFault, Outcome, Plan, StateLoss, run, run_batch,
 };
 
 const WORKFLOW_SEEDS: Range<u64> = FLOWS_SEED..FLOWS_SEED + 60;
@@ -50,6 +50,7 @@ injected_faults! {
     lose_in_flight: LoseInFlight, ["duplicates"], 6, 0..60;
     ignore_migration_watermarks: IgnoreMigrationWatermarks, ["answers", "duplicates", "fences"], 24, 0..60;
     drop_migrated_change: DropMigratedChange, ["lost", "answers", "reads"], 0, 0..60;
+    disown_overlapping_entry: DisownOverlappingEntry, ["lost", "answers", "reads"], 399, (DISTANT_SEED..DISTANT_SEED + 120).step_by(3);
     upgrade_format_early: UpgradeFormatEarly, ["nodes"], 2, 0..60;
     trust_clock: TrustClock, ["early"], 5, 0..60;
     trust_wiped_disk: TrustOldState, ["places"], 8, (8..FLOWS_SEED).step_by(32);
@@ -107,6 +108,14 @@ fn assert_reproducible(first: &Outcome) {
 #[ignore = "ci: slow"]
 fn simulated_invariants_hold_on_four_kinds_of_schedule() {
     assert_invariants_hold(4..8);
+}
+
+#[test]
+#[ignore = "ci: slow"]
+fn simulated_invariants_hold_with_several_entries_in_flight() {
+    let plan = Plan::from_seed(DISTANT_SEED);
+    assert!(!plan.distance.is_zero());
+    run_and_assert_holds(DISTANT_SEED, &plan);
 }
 
 /// Seeds 0 to 7 cover the eight kinds of fault schedule in `Plan::from_seed`. The test above runs

@@ -138,8 +138,8 @@ pub struct QueueLoad {
 /// Timing of a group's rounds. A round builds, replicates and applies one entry.
 #[derive(Debug)]
 struct RoundTimes {
-    /// Start of the round in progress, if any.
-    started: Option<Instant>,
+    /// The starts of the rounds in progress, oldest first.
+    started: Vec<Instant>,
     /// Duration of the last completed round.
     last_duration: Duration,
     last_ended: Instant,
@@ -161,13 +161,13 @@ impl Drop for QueuedGuard {
 }
 
 /// Marks a round as in progress until this guard is dropped.
-pub struct RoundGuard<'a>(&'a QueueLoad);
+pub struct RoundGuard(Arc<QueueLoad>, Instant);
 
-impl Drop for RoundGuard<'_> {
+impl Drop for RoundGuard {
     fn drop(&mut self) {
         let mut rounds = self.0.rounds.lock();
-        if let Some(started) = rounds.started.take() {
-            rounds.last_duration = started.elapsed();
+        if let Some(index) = rounds.started.iter().position(|started| *started == self.1) {
+            rounds.last_duration = rounds.started.remove(index).elapsed();
             rounds.last_ended = Instant::now();
         }
     }
@@ -175,7 +175,7 @@ impl Drop for RoundGuard<'_> {
 
 impl Default for RoundTimes {
     fn default() -> Self {
-        Self { started: None, last_duration: Duration::ZERO, last_ended: Instant::now() }
+        Self { started: Vec::new(), last_duration: Duration::ZERO, last_ended: Instant::now() }
     }
 }
 
@@ -193,12 +193,13 @@ impl QueueLoad {
         QueuedGuard { load: load.clone(), count, bytes }
     }
 
-    pub fn start_round(&self) -> RoundGuard<'_> {
-        self.rounds.lock().started = Some(Instant::now());
-        RoundGuard(self)
+    pub fn start_round(self: &Arc<Self>) -> RoundGuard {
+        let now = Instant::now();
+        self.rounds.lock().started.push(now);
+        RoundGuard(self.clone(), now)
     }
 
-    /// Estimates the delay of a new request: the rest of the current round, one round for each full
+    /// Estimates the delay of a new request: the rest of the oldest round, one round for each full
     /// entry queued ahead of it, and its own round.
     fn estimated_delay(&self) -> Duration {
         let (round_duration, remaining) = {
@@ -208,7 +209,7 @@ impl QueueLoad {
             } else {
                 Duration::ZERO
             };
-            rounds.started.map_or((last_duration, Duration::ZERO), |started| {
+            rounds.started.first().map_or((last_duration, Duration::ZERO), |started| {
                 let elapsed = started.elapsed();
                 (last_duration.max(elapsed), last_duration.saturating_sub(elapsed))
             })

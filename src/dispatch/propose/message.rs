@@ -34,6 +34,10 @@ impl Message {
         self.payload_bytes + self.submissions.len() * PROPOSAL_BYTES
     }
 
+    fn needs_own_round(&self) -> bool {
+        self.submissions.iter().any(|submission| submission.proposal.needs_own_round())
+    }
+
     /// Whether an entry can hold this message and `count` more proposals with `payload_bytes`.
     pub fn fits_with(&self, count: usize, payload_bytes: usize) -> bool {
         let count = self.submissions.len() + count;
@@ -51,6 +55,8 @@ pub(super) struct MessageQueue {
     /// The position of the last message that was taken. No tenant starts before it, so a tenant
     /// gains nothing by being idle.
     taken_position: u64,
+    /// The number of messages with a proposal that needs its own round.
+    exclusive: usize,
 }
 
 impl MessageQueue {
@@ -58,7 +64,13 @@ impl MessageQueue {
         self.messages.is_empty()
     }
 
+    /// Whether the next entry may get a proposal that needs its own round.
+    pub fn needs_own_round(&self) -> bool {
+        self.exclusive > 0
+    }
+
     pub fn push(&mut self, message: Message) {
+        self.exclusive += usize::from(message.needs_own_round());
         let position = self.last_positions.entry(message.tenant).or_default();
         *position = self.taken_position.max(*position) + message.cost() as u64;
         let index = self.messages.partition_point(|(earlier, _)| earlier <= position);
@@ -75,6 +87,7 @@ impl MessageQueue {
             && let Some((position, message)) = self.messages.pop_front()
         {
             self.taken_position = position;
+            self.exclusive -= usize::from(self.exclusive > 0 && message.needs_own_round());
             payload_bytes += message.payload_bytes;
             permits.extend(message.permit);
             if submissions.is_empty() {

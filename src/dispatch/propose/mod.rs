@@ -2,9 +2,10 @@
 //! returns the replies.
 //!
 //! Each Raft group has one Tokio task. It collects the proposals that arrived while the previous
-//! entry was in flight, writes them as one entry, and waits until that entry is applied. This is
-//! group commit: batches grow with the load. Proposals become commands only here, because
-//! timestamps and IDs must come from the leader and must be fixed before they enter the log.
+//! entry was in flight, and writes them as one entry. This is group commit: batches grow with the
+//! load. If the nodes are far apart, several entries are in flight (see [`pipeline`]). Proposals
+//! become commands only here, because timestamps and IDs must come from the leader and must be fixed
+//! before they enter the log.
 //!
 //! The proposer limits the memory of each tenant's queued proposals (see [`admission`]) and the
 //! expected queueing delay (see [`backpressure`]). When one of these limits is reached, *new work*
@@ -23,6 +24,7 @@ pub(crate) mod batch_builder;
 pub mod calendar;
 pub mod limiter;
 mod message;
+mod pipeline;
 pub mod planner;
 pub mod slots;
 #[cfg(test)]
@@ -45,6 +47,7 @@ use boomerang_core::{
     AccessScope, ClientId, DeadLetterId, Due, GroupId, Headers, IdempotencyHash, InstantMs, ItemId,
     Outcome, Owner, Policy, Recurrence, SHARDS_MAX, Tags,
 };
+use boomerang_faults::Fault;
 use boomerang_raft::types::{Command, leader_of};
 use boomerang_raft::{Group, Groups, LEASE_MIN};
 use boomerang_schema::rows::RequestHash;
@@ -55,11 +58,14 @@ use boomerang_shard::{
 use boomerang_store::Store;
 use bytes::Bytes;
 use calendar::Calendar;
+use futures::FutureExt;
+use futures::future::BoxFuture;
 use limiter::WorkLimiter;
 use message::{Message, MessageQueue};
 use openraft::errors::ClientWriteError;
 use openraft::impls::ProgressResponder;
 use openraft::rt::WatchReceiver as _;
+use pipeline::{Pipeline, Round};
 use slots::SlotOwners;
 use tokio::runtime::Handle;
 use tokio::sync::{RwLock, RwLockReadGuard, mpsc, watch};
@@ -284,6 +290,24 @@ impl Proposal {
             Proposal::Plain(Request::Job(request)) => request.is_new_work(),
             // Maintenance and administration.
             Proposal::Plain(_) => false,
+        }
+    }
+
+    /// Whether the proposal's entry must be the only one in flight.
+    fn needs_own_round(&self) -> bool {
+        match self {
+            // The leader must see the task that holds the key. Otherwise that task counts as
+            // possibly started, and is delivered as well.
+            Proposal::Create { on_conflict, .. } => {
+                matches!(on_conflict, OnKeyConflict::Replace(_))
+            }
+            // These set the shard's time or slots, from which the next entry is built.
+            Proposal::Plain(Request::RewindClock(_) | Request::RaiseFence(_)) => true,
+            Proposal::Plain(Request::Migration(migration)) => matches!(
+                migration.phase,
+                MigrationPhase::Acquire { .. } | MigrationPhase::Release { .. }
+            ),
+            _ => false,
         }
     }
 
@@ -579,71 +603,130 @@ impl Proposer {
     }
 }
 
-/// The proposer task of `group`: writes the queued proposals, one entry at a time.
+/// The proposer task of `group`: writes the queued proposals.
 async fn run(
     group: GroupId,
     deps: Arc<ProposerDeps>,
-    mut receiver: mpsc::UnboundedReceiver<Message>,
+    receiver: mpsc::UnboundedReceiver<Message>,
     load: Arc<QueueLoad>,
     barrier: Arc<RwLock<()>>,
     shutdown: CancellationToken,
 ) {
     let _panic_guard = deps.groups.panic_guard("proposer");
-    let clock = deps.clock.clone();
-    let tracker = deps.tracker.clone();
     let mut builder = BatchBuilder::new(
         group,
         deps.slots.clone(),
-        clock,
-        tracker,
+        deps.clock.clone(),
+        deps.tracker.clone(),
         deps.history_per_namespace_max,
         random::new_rng(),
     );
-    let mut disk = deps.disk.clone();
-    let mut queued = MessageQueue::default();
+    let disk = deps.disk.clone();
+    let mut inbox = Inbox { receiver, queued: MessageQueue::default(), shutdown, disk };
+    let mut pipeline = Pipeline::default();
     loop {
-        if queued.is_empty() {
-            let first = tokio::select! {
-                biased;
-                // Messages that are already queued can still be received after closing.
-                () = shutdown.cancelled(), if !receiver.is_closed() => {
-                    receiver.close();
-                    continue;
-                }
-                first = receiver.recv() => first,
-            };
-            let Some(first) = first else { return };
-            queued.push(first);
-        }
-        while let Ok(message) = receiver.try_recv() {
-            queued.push(message);
-        }
-        if disk.wait_for(|state| !matches!(state, DiskState::Full(_))).await.is_err() {
-            return;
-        }
-        let (replica, term) = match ready_leader(&deps.groups, group).await {
-            Ok(leader) => leader,
-            Err(error) => {
-                let (batch, _permits) = queued.take_entry();
-                batch.into_iter().for_each(|submission| (submission.on_reply)(Err(error.clone())));
+        let is_overlapping = !pipeline.is_empty();
+        let start_at = is_overlapping.then(|| {
+            let replica = deps.groups.get(group)?;
+            pipeline.next_start(replica.quorum_round_trip(deps.groups.network()))
+        });
+        let turn = async {
+            inbox.wait(start_at).await?;
+            Some(ready_to_write(&deps.groups, group, &barrier).await)
+        };
+        let turn = tokio::select! {
+            biased;
+            Some(round) = pipeline.finish_oldest() => {
+                builder.watermark_ms = round.watermark_ms.unwrap_or(builder.watermark_ms);
                 continue;
             }
+            turn = turn => turn,
         };
-        let Ok(barrier_guard) = barrier.try_read() else {
-            // Start over after the wait, to check the lease again and to batch the new proposals.
-            drop(barrier.read().await);
-            continue;
-        };
-        let (batch, _permits) = queued.take_entry();
-        let round = load.start_round();
-        builder.begin(term, &deps.store);
-        if let Some(entry) = builder.build(deps.store.formats().write_format(), batch) {
-            let watermark_ms = entry.watermark_ms;
-            if propose(&replica, term, entry, &deps, barrier_guard).await {
-                builder.watermark_ms = watermark_ms;
+        inbox.receive_all();
+        let is_alone = inbox.queued.needs_own_round();
+        match turn {
+            Some(Err(error)) if !is_overlapping => {
+                let (batch, _permits) = inbox.queued.take_entry();
+                batch.into_iter().for_each(|submission| (submission.on_reply)(Err(error.clone())));
             }
-            drop(round);
+            Some(Ok((replica, term, barrier_guard)))
+                if !(is_overlapping && is_alone) && pipeline.is_in_term(term) =>
+            {
+                let (batch, permits) = inbox.queued.take_entry();
+                let started = Instant::now();
+                let round_guard = load.start_round();
+                builder.begin(term, &deps.store);
+                let Some(entry) = builder.build(deps.store.formats().write_format(), batch) else {
+                    continue;
+                };
+                let replies = append(&replica, term, entry.bytes.clone()).await;
+                drop(barrier_guard);
+                let appended = Appended { replica, term, entry, replies, started, is_overlapping };
+                let round = complete(appended, deps.clone());
+                let round = round.inspect(move |_| drop((round_guard, permits)));
+                pipeline.push(term, is_alone, round.boxed());
+            }
+            None if !is_overlapping => return,
+            // Whatever comes next must wait for the entries in flight.
+            turn => {
+                drop(turn);
+                while let Some(round) = pipeline.finish_oldest().await {
+                    builder.watermark_ms = round.watermark_ms.unwrap_or(builder.watermark_ms);
+                }
+            }
         }
+    }
+}
+
+/// The proposals that wait for a group's next entries.
+struct Inbox {
+    receiver: mpsc::UnboundedReceiver<Message>,
+    queued: MessageQueue,
+    shutdown: CancellationToken,
+    disk: watch::Receiver<DiskState>,
+}
+
+impl Inbox {
+    /// Waits until there is a proposal and the disk has space. If entries are in flight, it also
+    /// waits for [`Pipeline::next_start`]. Returns `None` once the proposer has shut down.
+    /// Cancelling the wait loses nothing.
+    async fn wait(&mut self, start_at: Option<Option<Instant>>) -> Option<()> {
+        match start_at {
+            None => {}
+            Some(None) => std::future::pending().await,
+            Some(Some(start_at)) => tokio::time::sleep_until(start_at).await,
+        }
+        while self.queued.is_empty() {
+            tokio::select! {
+                biased;
+                // Messages that are already queued can still be received after closing.
+                () = self.shutdown.cancelled(), if !self.receiver.is_closed() => self.receiver.close(),
+                first = self.receiver.recv() => self.queued.push(first?),
+            }
+        }
+        self.disk.wait_for(|state| !matches!(state, DiskState::Full(_))).await.ok().map(drop)
+    }
+
+    fn receive_all(&mut self) {
+        while let Ok(message) = self.receiver.try_recv() {
+            self.queued.push(message);
+        }
+    }
+}
+
+/// Like [`ready_leader`], but also waits until no write barrier is raised.
+async fn ready_to_write<'a>(
+    groups: &Groups,
+    group: GroupId,
+    barrier: &'a RwLock<()>,
+) -> Result<(Group, u64, RwLockReadGuard<'a, ()>), ProposeError> {
+    loop {
+        let (replica, term) = ready_leader(groups, group).await?;
+        if let Ok(barrier_guard) = barrier.try_read() {
+            return Ok((replica, term, barrier_guard));
+        }
+        // Start over after the wait, to check the lease again.
+        drop(barrier.read().await);
     }
 }
 
@@ -682,55 +765,64 @@ async fn ready_leader(groups: &Groups, group: GroupId) -> Result<(Group, u64), P
     }
 }
 
-/// Replicates one entry and delivers its replies. Returns whether it is known to be committed.
-async fn propose(
-    replica: &Group,
-    term: u64,
-    entry: Entry,
-    deps: &ProposerDeps,
-    barrier_guard: RwLockReadGuard<'_, ()>,
-) -> bool {
-    let tracker = &deps.tracker;
+/// Resolves to the replies once an entry is applied.
+type PendingReplies = BoxFuture<'static, Result<Vec<Reply>, ProposeError>>;
+
+/// Hands an entry to Raft.
+async fn append(replica: &Group, term: u64, entry: Bytes) -> PendingReplies {
     // Write only in this term: the dispatch statuses in the entry are valid only for this leader.
     let (responder, reply) = ProgressResponder::complete_only();
-    let write = replica
-        .raft
-        .write(Command(entry.bytes.clone()))
-        .with_leader(leader_of(term))
-        .responder(responder);
-    let mut reply = Box::pin(reply);
+    let write =
+        replica.raft.write(Command(entry)).with_leader(leader_of(term)).responder(responder);
     let submitted = write.await;
-    drop(barrier_guard);
-    let result = match submitted {
-        Err(_fatal) => Err(ProposeError::Unknown),
-        Ok(()) => match wait_for_apply(&deps.groups, replica, &mut reply).await {
-            None => {
-                // The outcome is unknown, so the entry's tasks stay on hold (see
-                // `DispatchTracker::hold`). Release them in the background if the entry is applied
-                // later.
-                let held_tasks = entry.held();
-                let group = replica.id;
-                let tracker = tracker.clone();
-                tokio::spawn(async move {
-                    if matches!(reply.await, Ok(Ok(_))) {
-                        held_tasks
-                            .into_iter()
-                            .flatten()
-                            .for_each(|id| tracker.release(group, term, id));
-                    }
-                });
-                Err(ProposeError::Unknown)
-            }
+    let group = replica.id;
+    Box::pin(async move {
+        submitted.map_err(|_fatal| ProposeError::Unknown)?;
+        match reply.await {
+            Ok(Ok(response)) => Ok(response.data.0),
             // The entry was definitely not appended.
-            Some(Ok(Err(ClientWriteError::ForwardToLeader(_)))) => {
-                Err(ProposeError::NotLeader { group: replica.id })
-            }
+            Ok(Err(ClientWriteError::ForwardToLeader(_))) => Err(ProposeError::NotLeader { group }),
             // After any other error it may have been appended.
-            Some(Err(_) | Ok(Err(_))) => Err(ProposeError::Unknown),
-            Some(Ok(Ok(response))) => Ok(response.data.0),
-        },
-    };
-    entry.complete(result, &**tracker)
+            Err(_) | Ok(Err(_)) => Err(ProposeError::Unknown),
+        }
+    })
+}
+
+/// An entry in flight.
+struct Appended {
+    replica: Group,
+    term: u64,
+    entry: Entry,
+    replies: PendingReplies,
+    started: Instant,
+    /// Whether another entry was in flight when this one started.
+    is_overlapping: bool,
+}
+
+/// Waits for an entry, and delivers its replies.
+async fn complete(appended: Appended, deps: Arc<ProposerDeps>) -> Round {
+    let Appended { replica, term, entry, mut replies, started, is_overlapping } = appended;
+    let tracker = &deps.tracker;
+    let result = wait_for_apply(&deps.groups, &replica, started, &mut replies).await;
+    let mut result = result.unwrap_or_else(|| {
+        // The outcome is unknown, so the entry's tasks stay on hold (see `DispatchTracker::hold`).
+        // Release them in the background if the entry is applied later.
+        let held_tasks = entry.held();
+        let group = replica.id;
+        let tracker = tracker.clone();
+        tokio::spawn(async move {
+            if replies.await.is_ok() {
+                held_tasks.into_iter().flatten().for_each(|id| tracker.release(group, term, id));
+            }
+        });
+        Err(ProposeError::Unknown)
+    });
+    if is_overlapping && Fault::DisownOverlappingEntry.is_on() {
+        result = result.map_err(|_| ProposeError::NotLeader { group: replica.id });
+    }
+    let watermark_ms = entry.watermark_ms;
+    let is_committed = entry.complete(result, &**tracker);
+    Round { duration: started.elapsed(), watermark_ms: is_committed.then_some(watermark_ms) }
 }
 
 /// Returns `None` after [`APPLY_TIMEOUT`], or earlier if the replica is cut off, or steps down
@@ -739,9 +831,10 @@ async fn propose(
 async fn wait_for_apply<F: Future + Unpin>(
     groups: &Groups,
     replica: &Group,
+    started: Instant,
     reply: &mut F,
 ) -> Option<F::Output> {
-    let deadline = Instant::now() + APPLY_TIMEOUT;
+    let deadline = started + APPLY_TIMEOUT;
     loop {
         match tokio::time::timeout(STALL_POLL_INTERVAL, &mut *reply).await {
             Ok(result) => return Some(result),

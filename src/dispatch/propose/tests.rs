@@ -95,7 +95,12 @@ async fn proposer_stops_waiting_when_a_stalled_replica_steps_down() {
     let group = node.replica.groups.get(GROUP).unwrap();
     group.set_stall_response(boomerang_raft::StallResponse::StepDown);
     let mut reply = std::future::pending::<()>();
-    let wait = super::wait_for_apply(&node.replica.groups, &group, &mut reply);
+    let wait = super::wait_for_apply(
+        &node.replica.groups,
+        &group,
+        tokio::time::Instant::now(),
+        &mut reply,
+    );
     let waited = timeout(super::APPLY_TIMEOUT / 2, wait).await;
     assert_eq!(waited, Ok(None));
     node.stop().await;

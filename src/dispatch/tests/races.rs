@@ -263,6 +263,8 @@ coverage! {
     /// A `CatchUp` or `Detach` was applied.
     transitions,
     timed_out,
+    /// An entry was built while an earlier one was in flight.
+    overlapping_entries,
     unknown_statuses,
     late_releases,
     rejected,
@@ -556,8 +558,10 @@ impl<'r> Simulation<'r> {
         if !self.is_elected || self.pending.is_empty() {
             return;
         }
-        // Only one entry is in flight at a time, unless the previous one times out.
-        if let Some(last) = self.entries.back_mut() {
+        // An entry joins those in flight, or waits until they end or the last one times out.
+        if !self.entries.is_empty() && self.entries.len() < 4 && self.rng.random_bool(0.2) {
+            self.coverage.overlapping_entries += 1;
+        } else if let Some(last) = self.entries.back_mut() {
             if last.replies.is_some() || self.rng.random_bool(0.8) {
                 return;
             }

@@ -109,6 +109,18 @@ impl Group {
         Some((term, others.collect()))
     }
 
+    /// The network's part of a commit: the round trip to the farthest voter of the nearest quorum.
+    /// Zero if it is unknown.
+    pub fn quorum_round_trip(&self, network: &PeerNetwork) -> Duration {
+        let config = self.metrics().membership_config.clone();
+        let others = config.voter_ids().filter(|voter| *voter != self.replica);
+        let nodes = others.filter_map(|voter| config.membership().get_node(&voter));
+        let mut round_trips = Vec::from_iter(nodes.filter_map(|it| network.round_trip(it.node_id)));
+        round_trips.push(Duration::ZERO);
+        round_trips.sort_unstable();
+        round_trips.get(config.voter_ids().count() / 2).copied().unwrap_or_default()
+    }
+
     /// Whether this replica may campaign or act as leader. See [`crate::leadership_gate`].
     pub fn may_lead(&self) -> bool {
         self.gate.check().is_ok() && self.fork().is_none()

@@ -1,9 +1,10 @@
 //! Sends lease requests and probes, and reports what they show about each [link](crate::link).
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use boomerang_wire::peer;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use super::remote::{CONNECT_TIMEOUT, Remote};
 use super::{PeerNetwork, client};
@@ -23,11 +24,13 @@ impl PeerNetwork {
         let mut client = client(&remote.connections().ok()?.control);
         self.count_message();
         let request = peer::LeaseBatchRequest { node_id: self.inner.node_id, requests };
+        let sent_at = Instant::now();
         let result = timeout(remote.failover.lease(), client.request_leases(request)).await.ok()?;
         let response = result.as_ref().map(|response| response.get_ref());
         remote.update_link(|link| link.record_lease_result(response));
         match result {
             Ok(response) => {
+                remote.link.lock().record_round_trip(sent_at.elapsed());
                 let probe_bytes = remote.link.lock().start_probe();
                 if let Some(bytes) = probe_bytes {
                     remote.general_runtime().spawn(remote.clone().probe(bytes));
@@ -56,6 +59,13 @@ impl PeerNetwork {
     /// `None` also for this node, and for an unknown one.
     pub fn link_fault(&self, node_id: u64) -> Option<LinkFault> {
         self.inner.remotes.read().get(&node_id).cloned()?.link.lock().fault()
+    }
+
+    /// `None` if the node is unknown, or this node's requests do not get through to it.
+    pub(crate) fn round_trip(&self, node_id: u64) -> Option<Duration> {
+        let remote = self.inner.remotes.read().get(&node_id).cloned()?;
+        let link = remote.link.lock();
+        link.reaches_peer().then(|| link.round_trip())
     }
 
     /// Whether this node's requests do not get through to the node.
