@@ -177,7 +177,7 @@ func createTogether(t *testing.T, jobs []NewJob) ([]Result[JobCreated], map[stri
 		},
 	)
 	key := createLane{resource: "jobs", queue: rand.Text()}
-	busy := &lane[*createCall]{senders: laneRequestsMax}
+	busy := &lane[*createCall]{senders: laneRequestsMin}
 	client.creates.lanes = map[createLane]*lane[*createCall]{key: busy}
 	results := make([]Result[JobCreated], len(jobs))
 	var calls sync.WaitGroup
@@ -242,6 +242,22 @@ func TestConcurrentCallsWithSameKeyCreateOneJob(t *testing.T) {
 	}
 }
 
+func TestRequestLimitFollowsTheFastestRecentResponse(t *testing.T) {
+	var limit requestLimit
+	start := time.Now()
+	for _, step := range []struct{ atS, count, elapsedMs, want int }{
+		{0, 15, 30, 2}, {1, 1, 500, 12}, {2, 1, 1, 2}, {29, 16, 30, 2}, {31, 16, 500, 16},
+	} {
+		now := start.Add(time.Duration(step.atS) * time.Second)
+		for range step.count {
+			limit.record(time.Duration(step.elapsedMs)*time.Millisecond, now)
+		}
+		if limit.value() != step.want {
+			t.Errorf("after %+v, the limit is %d", step, limit.value())
+		}
+	}
+}
+
 func TestHungRequestsDoNotBlockLaterCalls(t *testing.T) {
 	hung := make(chan struct{})
 	node := fakeNode(t, func(w http.ResponseWriter, r *http.Request) {
@@ -257,13 +273,13 @@ func TestHungRequestsDoNotBlockLaterCalls(t *testing.T) {
 	)
 	ctx, cancel := context.WithCancel(t.Context())
 	errs := make(chan error)
-	for range laneRequestsMax + 1 {
+	for range laneRequestsMin + 1 {
 		go func() { _, err := client.CreateTask(ctx, NewTask{Name: "hang"}); errs <- err }()
 		<-hung
 	}
 	must(client.CreateTask(t.Context(), NewTask{}))
 	cancel()
-	for range laneRequestsMax + 1 {
+	for range laneRequestsMin + 1 {
 		err := <-errs
 		is(t, err, context.Canceled)
 		is(t, err, ErrMaybeDone)

@@ -12,8 +12,15 @@ const (
 	batchBytesMax = 1_000_000
 
 	// Requests in flight per lane. Later items wait and share the next request.
-	laneRequestsMax = 2
-	// A request that takes longer no longer counts against laneRequestsMax.
+	laneRequestsMin = 2
+	laneRequestsMax = 16
+	// One request may be in flight for each such part of the fastest response time.
+	timePerRequest = 2500 * time.Microsecond
+	// How long the fastest response time is remembered.
+	fastestTTL = 30 * time.Second
+	// The fastest of fewer responses says little.
+	responsesMin = 16
+	// A request that takes longer no longer counts against the limit.
 	slowRequest = 100 * time.Millisecond
 )
 
@@ -27,6 +34,30 @@ type coalescer[K comparable, T sized] struct {
 
 	mu    sync.Mutex
 	lanes map[K]*lane[T]
+	limit requestLimit
+}
+
+// requestLimit limits the requests in flight. Even the fastest request waits for the network, so
+// more of them can overlap if that takes long. A busy node delays only some, and keeps getting few.
+type requestLimit struct {
+	requests  int
+	fastest   time.Duration
+	responses int
+	expires   time.Time
+}
+
+func (l *requestLimit) value() int {
+	return min(max(l.requests, laneRequestsMin), laneRequestsMax)
+}
+
+func (l *requestLimit) record(elapsed time.Duration, now time.Time) {
+	if now.After(l.expires) {
+		l.fastest, l.responses, l.expires = elapsed, 0, now.Add(fastestTTL)
+	}
+	l.fastest = min(l.fastest, elapsed)
+	if l.responses++; l.responses >= responsesMin {
+		l.requests = int(l.fastest / timePerRequest)
+	}
 }
 
 type lane[T any] struct {
@@ -46,7 +77,7 @@ func (c *coalescer[K, T]) add(key K, item T) {
 		c.lanes[key] = l
 	}
 	l.pending = append(l.pending, item)
-	if l.senders < laneRequestsMax {
+	if l.senders < c.limit.value() {
 		l.senders++
 		go c.drain(key, l)
 	}
@@ -56,18 +87,23 @@ func (c *coalescer[K, T]) add(key K, item T) {
 func (c *coalescer[K, T]) drain(key K, l *lane[T]) {
 	for batch := c.take(key, l); batch != nil; batch = c.take(key, l) {
 		successor := time.AfterFunc(slowRequest, func() { c.drain(key, l) })
+		sent := time.Now()
 		c.send(key, batch)
+		c.mu.Lock()
+		c.limit.record(time.Since(sent), time.Now())
+		c.mu.Unlock()
 		if !successor.Stop() {
 			return
 		}
 	}
 }
 
-// take removes the next batch. If there is none, it retires the calling sender and returns nil.
+// take removes the next batch. If there is none, or too many senders, it retires the calling sender
+// and returns nil.
 func (c *coalescer[K, T]) take(key K, l *lane[T]) []T {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if len(l.pending) == 0 {
+	if len(l.pending) == 0 || l.senders > c.limit.value() {
 		if l.senders--; l.senders == 0 {
 			delete(c.lanes, key)
 		}

@@ -88,6 +88,15 @@ def patient(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(module, "_SLOT_WAIT_MAX", 600)
 
 
+def test_request_limit_follows_the_fastest_recent_response() -> None:
+    limit = _coalescer_async._RequestLimit()
+    steps = [(0, 15, 0.031, 2), (1, 1, 0.5, 12), (2, 1, 0.001, 2), (29, 16, 0.031, 2)]
+    for now, count, elapsed, expected in [*steps, (31, 16, 0.5, 16)]:
+        for _ in range(count):
+            limit.record(elapsed, now)
+        assert limit.value == expected, f"after {now} s"
+
+
 @with_recorder
 async def test_lone_call_is_sent_at_once(recorder: Recorder) -> None:
     call = recorder.create()

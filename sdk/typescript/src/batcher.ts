@@ -1,5 +1,12 @@
 /** With two requests in flight, the client prepares one batch while the server stores the other. */
-const IN_FLIGHT_MAX = 2;
+const IN_FLIGHT_MIN = 2;
+const IN_FLIGHT_MAX = 16;
+/** One request may be in flight for each such part of the fastest response time. */
+const MS_PER_REQUEST = 2.5;
+/** How long the fastest response time is remembered. */
+const FASTEST_TTL_MS = 30_000;
+/** The fastest of fewer responses says little. */
+const RESPONSES_MIN = 16;
 /** How many parts a rejected batch is split into, and how many parts may be in flight. */
 const PARTS_MAX = 16;
 /** A smaller batch is not halved, because a second request would cost more than it saves. */
@@ -10,6 +17,29 @@ const STALL_MS = 100;
 export const BATCH_BYTES_MAX = 1_000_000;
 /** Upper bound for the UTF-8 size of one UTF-16 code unit. */
 const BYTES_PER_CHAR_MAX = 3;
+
+/**
+ * Limits the requests in flight. Even the fastest request waits for the network, so more of them can
+ * overlap if that takes long. A busy server delays only some requests, and keeps getting few.
+ */
+export class RequestLimit {
+  value = IN_FLIGHT_MIN;
+  #fastestMs = Infinity;
+  #responses = 0;
+  #expiresAt = -Infinity;
+
+  record(elapsedMs: number, now: number): void {
+    if (now >= this.#expiresAt) {
+      this.#fastestMs = Infinity;
+      this.#responses = 0;
+      this.#expiresAt = now + FASTEST_TTL_MS;
+    }
+    this.#fastestMs = Math.min(this.#fastestMs, elapsedMs);
+    if (++this.#responses < RESPONSES_MIN) return;
+    const requests = Math.floor(this.#fastestMs / MS_PER_REQUEST);
+    this.value = Math.min(Math.max(requests, IN_FLIGHT_MIN), IN_FLIGHT_MAX);
+  }
+}
 
 /**
  * Groups items into requests without waiting for more items. Items share a request if they are
@@ -31,12 +61,13 @@ export class Batcher<Item extends { json: string }> {
     private readonly itemsMax: number,
     private readonly send: (batch: Item[]) => Promise<void>,
     private readonly onIdle?: () => void,
+    private readonly limit = new RequestLimit(),
   ) {}
 
   add(item: Item): void {
     this.#waiting.push(item);
     // At the limit of requests, a flush is needed only to start the stall timer.
-    if (this.#inFlight.size < IN_FLIGHT_MAX || this.#stallTimer === undefined) this.#schedule();
+    if (this.#inFlight.size < this.limit.value || this.#stallTimer === undefined) this.#schedule();
   }
 
   /**
@@ -61,7 +92,7 @@ export class Batcher<Item extends { json: string }> {
 
   #flush(): void {
     while (this.#parts.length && this.#inFlight.size < PARTS_MAX) this.#start(this.#parts.shift()!);
-    while (this.#waiting.length && this.#inFlight.size < IN_FLIGHT_MAX)
+    while (this.#waiting.length && this.#inFlight.size < this.limit.value)
       this.#start(this.#takeBatch());
     if (!this.#parts.length && !this.#waiting.length) return;
     this.#stallTimer ??= setTimeout(() => {
@@ -91,7 +122,10 @@ export class Batcher<Item extends { json: string }> {
     clearTimeout(this.#stallTimer);
     this.#stallTimer = undefined;
     this.#inFlight.add(batch);
+    const sentAt = performance.now();
     void this.send(batch).then(() => {
+      const now = performance.now();
+      this.limit.record(now - sentAt, now);
       this.#inFlight.delete(batch);
       if (this.#parts.length || this.#waiting.length) this.#schedule();
       else if (!this.#inFlight.size) this.onIdle?.();

@@ -1,5 +1,5 @@
 // Creating tasks and jobs: encoding them, and sending them alone or in batches.
-import { BATCH_BYTES_MAX, Batcher, jsonArray } from "./batcher.js";
+import { BATCH_BYTES_MAX, Batcher, RequestLimit, jsonArray } from "./batcher.js";
 import { randomKey, utf8Length } from "./bytes.js";
 import {
   BoomerangError,
@@ -115,6 +115,7 @@ class Call {
 export class Creator {
   /** Has an entry only while the group has calls waiting or in flight. */
   readonly #batchers = new Map<string, Batcher<Call>>();
+  readonly #requestLimit = new RequestLimit();
 
   constructor(private readonly sender: Sender) {}
 
@@ -153,9 +154,10 @@ export class Creator {
       const calls = batch.filter((call) => !call.isSettled);
       return calls.length > 1 ? this.#sendTogether(calls, batcher) : this.#sendAlone(calls[0]);
     };
-    const batcher: Batcher<Call> = new Batcher(BATCH_ITEMS_MAX, send, () => {
+    const onIdle = () => {
       if (this.#batchers.get(group) === batcher) this.#batchers.delete(group);
-    });
+    };
+    const batcher: Batcher<Call> = new Batcher(BATCH_ITEMS_MAX, send, onIdle, this.#requestLimit);
     this.#batchers.set(group, batcher);
     return batcher;
   }

@@ -3,6 +3,7 @@ import assert from "node:assert/strict";
 import { after, test } from "node:test";
 import { setImmediate as nextTurn } from "node:timers/promises";
 
+import { RequestLimit } from "../src/batcher.js";
 import {
   Boomerang,
   BoomerangError,
@@ -103,6 +104,20 @@ test("calls made while two requests are in flight share the next one", async (t)
   assert.deepEqual(requests.map(payloadsOf), [[0], [1], [2, 3, 4]]);
   requests.forEach(accept);
   assert.equal(await idsOf(calls), "0,1,2,3,4");
+});
+
+test("the limit on requests follows the fastest recent response", () => {
+  const limit = new RequestLimit();
+  for (const [atS, count, elapsedMs, expected] of [
+    [0, 15, 30, 2],
+    [1, 1, 500, 12],
+    [2, 1, 1, 2],
+    [29, 16, 30, 2],
+    [31, 16, 500, 16],
+  ] as const) {
+    for (let n = 0; n < count; n++) limit.record(elapsedMs, atS * 1000);
+    assert.equal(limit.value, expected, `after ${atS} s`);
+  }
 });
 
 test("hung requests do not block later calls", async () => {

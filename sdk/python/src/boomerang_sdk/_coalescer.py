@@ -28,7 +28,14 @@ from .errors import (
 if TYPE_CHECKING:
     from ._client import Boomerang
 
-_IN_FLIGHT_MAX = 2
+_IN_FLIGHT_MIN = 2
+_IN_FLIGHT_MAX = 16
+# One request may be in flight for each such part of the fastest response time.
+_SECONDS_PER_REQUEST = 0.0025
+# Seconds for which the fastest response time is remembered.
+_FASTEST_TTL = 30
+# The fastest of fewer responses says little.
+_RESPONSES_MIN = 16
 # Seconds after which a batch stops waiting for a slot, because the requests ahead of it are slow.
 _SLOT_WAIT_MAX = 0.1
 # A full batch does not wait for a slot either. These limits are a quarter of the node's, because
@@ -61,6 +68,31 @@ class _Batch:
         self.sent = False
         self.outcomes: list[Any] = []
         """One for each call, once the request has ended."""
+
+
+class _RequestLimit:
+    """Limits the requests in flight.
+
+    Even the fastest request waits for the network, so more of them can overlap if that takes long.
+    A busy node delays only some requests, and keeps getting few.
+    """
+
+    def __init__(self) -> None:
+        self.value = _IN_FLIGHT_MIN
+        self._fastest = 0.0
+        self._responses = 0
+        self._expires = float("-inf")
+
+    def record(self, elapsed: float, now: float) -> None:
+        if now >= self._expires:
+            self._fastest = elapsed
+            self._responses = 0
+            self._expires = now + _FASTEST_TTL
+        self._fastest = min(self._fastest, elapsed)
+        self._responses += 1
+        if self._responses >= _RESPONSES_MIN:
+            requests = int(self._fastest / _SECONDS_PER_REQUEST)
+            self.value = min(max(requests, _IN_FLIGHT_MIN), _IN_FLIGHT_MAX)
 
 
 def _send_batch(
@@ -102,6 +134,7 @@ class Coalescer:
         self._state = Monitor()
         self._open: dict[Group, _Batch] = {}
         self._in_flight: dict[Group, int] = {}
+        self._limit = _RequestLimit()
         # Whether the last batch had one call and nothing else was in flight.
         self._is_sequential = False
 
@@ -150,7 +183,7 @@ class Coalescer:
         deadline = monotonic() + _SLOT_WAIT_MAX
         with self._state.lock:
             self._state.until(
-                lambda: self._in_flight.get(group, 0) < _IN_FLIGHT_MAX
+                lambda: self._in_flight.get(group, 0) < self._limit.value
                 or self._open.get(group) is not batch,
                 deadline,
             )
@@ -159,7 +192,10 @@ class Coalescer:
             self._in_flight[group] = self._in_flight.get(group, 0) + 1
             batch.sent = True
         if batch.calls:
+            sent = monotonic()
             batch.outcomes = self._request(client, group, batch.calls)
+            with self._state.lock:
+                self._limit.record(monotonic() - sent, monotonic())
 
     def _request(self, client: Boomerang, group: Group, calls: list[_Call]) -> list[Any]:
         """Returns an outcome for each call, in the form that `submit` returns."""
