@@ -6,6 +6,7 @@
 // `submit` and `work` end after JOBS jobs or SECONDS, whichever comes first. `latency` runs for
 // SECONDS. `fill` and `fill-delayed` prepare the queue for another mode, and measure nothing.
 import { randomBytes } from "node:crypto";
+import { readFileSync } from "node:fs";
 import { setTimeout as sleep } from "node:timers/promises";
 
 const [systemName, mode, ...numbers] = process.argv.slice(2);
@@ -67,14 +68,21 @@ function check(condition, message) {
   if (!condition) throw new Error(`${systemName}: ${message}`);
 }
 
+/** The CPU time, in microseconds, of the processes in $SERVER_PIDS and their finished children. */
+function serverCpu() {
+  const ticksOf = (pid) => readFileSync(`/proc/${pid}/stat`, "utf8").split(")").pop().split(" ").slice(12, 16);
+  return 10_000 * process.env.SERVER_PIDS.split(" ").flatMap(ticksOf).reduce((sum, ticks) => sum + Number(ticks), 0);
+}
+
 /** Returns a function that describes the throughput since this call, given the number of jobs. */
 function startClock() {
   const started = now();
   const cpuBefore = process.cpuUsage();
+  const serverCpuBefore = serverCpu();
   return (count) => {
     const elapsed = (now() - started) / 1000;
     const cpu = process.cpuUsage(cpuBefore);
-    return { value: count / elapsed, count, seconds: elapsed, client_cpu_us: (cpu.user + cpu.system) / count };
+    return { value: count / elapsed, count, seconds: elapsed, client_cpu_us: (cpu.user + cpu.system) / count, server_cpu_us: (serverCpu() - serverCpuBefore) / count };
   };
 }
 

@@ -21,19 +21,27 @@ def ratio(value):
     return f"{value:.2f}" if value < 2 else f"{value:.1f}"
 
 
+def server_cpu(row):
+    """The CPU time of all servers per operation, as `ours / the peer's`."""
+    sides = [row["samples"][side] for side in ("boomerang", "peer")]
+    if "server_cpu_us" not in sides[0][0]:
+        return ""
+    return " / ".join(f"{statistics.median(sample['server_cpu_us'] for sample in samples):,.0f}" for samples in sides)
+
+
 def markdown(results):
     lines = [
-        "| Client | Workload | Boomerang | Peer | Peer's result | Ratio | Range | Floor |",
-        "| --- | --- | ---: | --- | ---: | ---: | ---: | ---: |",
+        "| Client | Workload | Boomerang | Peer | Peer's result | Ratio | Range | Server CPU (µs) | Floor |",
+        "| --- | --- | ---: | --- | ---: | ---: | ---: | ---: | ---: |",
     ]
     for row in results["rows"]:
         ours, theirs, floor = (figure(row[side], row["unit"]) if side in row else "" for side in ("boomerang", "peer", "floor"))
         median = f"**{ratio(row['ratio'])}×**" if row["ratio"] < 1 else f"{ratio(row['ratio'])}×"
         spread = f"{ratio(min(row['ratios']))}–{ratio(max(row['ratios']))}"
-        lines.append(f"| {row['client']} | {row['workload']} | {ours} | {row['peer_name']} | {theirs} | {median} | {spread} | {floor} |")
+        lines.append(f"| {row['client']} | {row['workload']} | {ours} | {row['peer_name']} | {theirs} | {median} | {spread} | {server_cpu(row)} | {floor} |")
     medians = ""
     for row in results["rows"]:
-        if row["unit"] == "ms":
+        if "p50" in row["samples"]["boomerang"][0]:
             ours, theirs = (figure(statistics.median(sample["p50"] for sample in row["samples"][side]), "ms") for side in ("boomerang", "peer"))
             medians = f"The p50 from due time to handler is {ours}, against {theirs} for {row['peer_name']}. "
     note = (

@@ -6,7 +6,9 @@ the directory of `boomerang` and `cluster` (default: target/release). $TMPDIR mu
 """
 
 import argparse
+import base64
 import contextlib
+import ctypes
 import datetime
 import hashlib
 import json
@@ -55,11 +57,21 @@ class Row(NamedTuple):
     workload: str
     # Whether the row ends after --seconds, on a queue that already has --jobs jobs.
     is_timed: bool = True
+    # Between the nodes of a cluster. The client has no delay to any of them.
+    round_trip_ms: int = 0
+    # Calls per second, if the row measures their median duration.
+    rate: int = 0
+
+    @property
+    def is_latency(self):
+        return self.mode == "latency" or self.rate > 0
 
 
 ROWS = {
     "ts-submit": Row("typescript", "submit", 64, "Submit jobs, 64 concurrent calls", is_timed=False),
     "ts-work": Row("typescript", "work", 64, "Process jobs, concurrency 64", is_timed=False),
+    "ts-submit-512": Row("typescript", "submit", 512, "Submit jobs, 512 concurrent calls", is_timed=False),
+    "ts-work-512": Row("typescript", "work", 512, "Process jobs, concurrency 512", is_timed=False),
     "ts-submit-1": Row("typescript", "submit", 1, "Submit jobs, one at a time"),
     "ts-work-1": Row("typescript", "work", 1, "Process jobs, one at a time"),
     "ts-latency": Row("typescript", "latency", 64, "p99 from due time to handler, 1,000 jobs/s"),
@@ -69,6 +81,9 @@ ROWS = {
     "py-work-1": Row("python", "work", 1, "Process jobs, one at a time"),
     "cluster-tasks": Row("go", "tasks", 64, "Three nodes: create tasks, 64 concurrent calls", is_timed=False),
     "cluster-orders": Row("go", "orders", 64, "Three nodes: create orders, 64 concurrent calls", is_timed=False),
+    "zones-tasks": Row("go", "tasks", 64, "2 ms between nodes: create tasks, 64 calls", is_timed=False, round_trip_ms=2),
+    "regions-jobs": Row("go", "jobs", 64, "30 ms between nodes: submit jobs, 64 calls", is_timed=False, round_trip_ms=30),
+    "regions-latency": Row("go", "jobs", 64, "30 ms between nodes: p50 of a submission at 200/s", round_trip_ms=30, rate=200),
 }
 CLIENTS = {"typescript": "TypeScript SDK", "python": "Python SDK (asyncio)", "go": "Go SDK"}
 
@@ -196,6 +211,8 @@ class Servers(contextlib.ExitStack):
         super().__init__()
         self.directory = Path(self.enter_context(tempfile.TemporaryDirectory(prefix="boomerang-peers-")))
         self.started = []
+        self.pids = []
+        self.peer_ports = []
 
     def start(self, *command):
         log = self.directory / f"{len(self.started)}.log"
@@ -204,6 +221,7 @@ class Servers(contextlib.ExitStack):
         self.callback(process.wait)
         self.callback(process.kill)
         self.started.append((process, log))
+        self.pids.append(process.pid)
 
     def wait_for_output(self, text):
         deadline = time.monotonic() + TIMEOUT_SECONDS
@@ -213,9 +231,22 @@ class Servers(contextlib.ExitStack):
                     sys.exit(f"error: a server did not start:\n{log.read_text()[-4000:]}")
             time.sleep(0.02)
 
+    def run_client(self, *command):
+        return run_json("env", f"SERVER_PIDS={' '.join(map(str, self.pids))}", *command)
+
+    def delay_peers(self, round_trip_ms):
+        command = [TOOLS / "go/delay", f"--round-trip={round_trip_ms}ms", f"--ports={','.join(map(str, self.peer_ports))}"]
+        process = self.enter_context(subprocess.Popen(command, stdout=subprocess.PIPE))
+        self.callback(process.kill)
+        if not process.stdout.readline():
+            sys.exit("error: cannot delay packets; this needs /dev/net/tun and iproute2")
+
     def boomerang(self, build, nodes):
         options = ["--production-timeouts", "--program", build.directory / "boomerang"]
-        return Cluster(self.callback, nodes, *build.flags, options=options, password=PASSWORD, env=ENVIRONMENT).nodes
+        nodes = Cluster(self.callback, nodes, *build.flags, options=options, password=PASSWORD, env=ENVIRONMENT).nodes
+        self.pids += [node.pid for node in nodes]
+        self.peer_ports = [node.peer.rpartition(":")[2] for node in nodes if node.peer]
+        return nodes
 
     def floor(self):
         """Starts go/floor, a minimal server that shows what the SDK and the disk alone allow."""
@@ -233,7 +264,7 @@ class Servers(contextlib.ExitStack):
 
     def nats(self):
         ports = [free_port() for _ in range(3)]
-        cluster_ports = [free_port() for _ in range(3)]
+        cluster_ports = self.peer_ports = [free_port() for _ in range(3)]
         routes = [f"nats://{HOST}:{port}" for port in cluster_ports]
         for port, cluster_port in zip(ports, cluster_ports):
             config = {
@@ -261,8 +292,8 @@ def measure_jobs(servers, row, system, args):
     numbers = [port, row.concurrency, args.jobs, args.seconds if row.is_timed else TIMEOUT_SECONDS]
     if row.is_timed or row.mode == "work":
         # BullMQ's Python client would need half a minute to fill the queue.
-        run_json(*drivers["typescript"], adapter, "fill-delayed" if row.mode == "latency" else "fill", *numbers)
-    return run_json(*drivers[row.language], adapter, row.mode, *numbers)
+        servers.run_client(*drivers["typescript"], adapter, "fill-delayed" if row.mode == "latency" else "fill", *numbers)
+    return servers.run_client(*drivers[row.language], adapter, row.mode, *numbers)
 
 
 def pending_tasks(nodes):
@@ -270,19 +301,61 @@ def pending_tasks(nodes):
     return sum(float(re.search(rb"^boomerang_tasks_pending (\S+)", page.read(), re.MULTILINE)[1]) for page in pages)
 
 
-def measure_cluster(servers, row, system, args):
-    warm_up = args.jobs // 10
-    command = [TOOLS / "go/publish", "--warm-up", warm_up, "--count", args.jobs, "--callers", row.concurrency]
-    if system == "peer":
-        return run_json(*command, "--kind", "messages", "--servers", ",".join(servers.nats()))
-    nodes = servers.boomerang(system, 3)
-    result = run_json(*command, "--kind", row.mode, "--servers", ",".join(node.url for node in nodes))
+def call(node, method, path):
+    credentials = base64.b64encode(f"admin:{PASSWORD}".encode()).decode()
+    request = urllib.request.Request(f"{node.url}/v1/{path}", method=method, headers={"Authorization": f"Basic {credentials}"})
+    return json.loads(urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request).read() or "null")
+
+
+def wait_until(is_done, failure):
     deadline = time.monotonic() + 30
-    while (stored := pending_tasks(nodes)) != warm_up + args.jobs:
+    while not is_done():
         if time.monotonic() > deadline:
-            sys.exit(f"error: Boomerang stored {stored:.0f} of {warm_up + args.jobs} tasks")
+            sys.exit(f"error: {failure}")
         time.sleep(0.1)
+
+
+def move_leaders_to_first(nodes):
+    """Puts the client beside its queue's leader, as NATS's client is beside its stream's."""
+    for node in nodes[1:]:
+        call(node, "POST", f"nodes/{node.id}/transfer-leaders")
+    has_all = lambda: all(group.get("leader") == nodes[0].id for group in call(nodes[0], "GET", "groups")["groups"])
+    wait_until(has_all, "the first node does not lead every shard")
+
+
+def measure_cluster(servers, row, system, args):
+    # The round trips make calls slower, so a sample needs fewer of them.
+    count = int(2 * args.seconds * row.rate) or args.jobs // max(1, row.round_trip_ms // 5)
+    warm_up = count // 10
+    if system == "peer":
+        kind, addresses = "messages", servers.nats()
+    else:
+        nodes = servers.boomerang(system, 3)
+        kind, addresses = row.mode, [node.url for node in nodes]
+        if kind == "jobs":
+            move_leaders_to_first(nodes)
+    if row.round_trip_ms:
+        servers.delay_peers(row.round_trip_ms)
+    options = {"warm-up": warm_up, "count": count, "callers": row.concurrency, "rate": row.rate, "kind": kind, "servers": ",".join(addresses)}
+    result = servers.run_client(TOOLS / "go/publish", *(f"--{name}={value}" for name, value in options.items()))
+    if system != "peer":
+        stored = lambda: call(nodes[0], "GET", "queues/bench")["counts"]["pending"] if kind == "jobs" else pending_tasks(nodes)
+        wait_until(lambda: stored() == warm_up + count, f"Boomerang has not stored exactly {warm_up + count} {kind}")
     return result
+
+
+def enter_network_namespace():
+    """Keeps the routing rules that delay packets away from the rest of the machine."""
+    new_user, new_network = 0x10000000, 0x40000000
+    ids = {"uid_map": os.getuid(), "gid_map": os.getgid()}
+    needs_user = os.getuid() != 0
+    if ctypes.CDLL(None, use_errno=True).unshare(new_network | new_user * needs_user):
+        sys.exit(f"error: rows with a round trip need a network namespace: {os.strerror(ctypes.get_errno())}")
+    if needs_user:
+        Path("/proc/self/setgroups").write_text("deny")
+        for name, outer in ids.items():
+            Path("/proc/self", name).write_text(f"0 {outer} 1")
+    run("ip", "link", "set", "lo", "up")
 
 
 def compare(name, build, other_build, args):
@@ -304,14 +377,14 @@ def compare(name, build, other_build, args):
             print(f"{name} {pair + 1}/{args.pairs} {peer_name if side == 'peer' else side.capitalize()}: {details}", file=sys.stderr)
     ratios = [ours["value"] / theirs["value"] for ours, theirs in zip(samples["boomerang"], samples["peer"])]
     # A ratio above 1 always means that Boomerang is better.
-    if row.mode == "latency":
+    if row.is_latency:
         ratios = [1 / ratio for ratio in ratios]
     return {
         "name": name,
         "client": CLIENTS[row.language],
         "workload": row.workload,
         "peer_name": peer_name,
-        "unit": "ms" if row.mode == "latency" else "per_second",
+        "unit": "ms" if row.is_latency else "per_second",
         **{side: statistics.median(sample["value"] for sample in samples[side]) for side in samples},
         "ratio": statistics.median(ratios),
         "ratios": ratios,
@@ -334,6 +407,8 @@ def measure_all(names, args):
         versions.update(install_go())
     if other_build:
         versions = {"boomerang": f"`{build}`", "other": f"against `{other_build}`"}
+    if any(ROWS[name].round_trip_ms for name in names):
+        enter_network_namespace()
     return {
         "date": str(datetime.date.today()),
         "machine": machine(),

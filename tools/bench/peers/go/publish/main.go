@@ -1,6 +1,7 @@
 // Command publish stores 1 KB payloads on three replicas, with Boomerang's Go SDK or in a NATS
 // JetStream stream, and prints the rate as JSON. Concurrent callers share one client, and each waits
-// for its acknowledgement before its next call.
+// for its acknowledgement before its next call. With --rate, calls start on a schedule instead, and
+// the result is their median duration. Both systems deduplicate every call.
 package main
 
 import (
@@ -10,6 +11,7 @@ import (
 	"flag"
 	"log"
 	"os"
+	"slices"
 	"strconv"
 	"strings"
 	"sync"
@@ -63,16 +65,20 @@ func natsPublisher(servers []string) publisher {
 	// Connecting to the stream's leader saves NATS a hop.
 	js := must(jetstream.New(must(nats.Connect(openStream(servers[0]).Cluster.Leader))))
 	return func(_ int64, payload []byte) {
-		must(js.Publish(context.Background(), subject, payload))
+		must(js.Publish(context.Background(), subject, payload, jetstream.WithMsgID(rand.Text())))
 	}
 }
 
-func boomerangPublisher(urls []string, orders bool) publisher {
+func boomerangPublisher(urls []string, kind string) publisher {
 	client := must(boomerang.NewClient(boomerang.Config{URLs: urls, Client: "admin", Password: "bench"}))
 	return func(number int64, payload []byte) {
+		if kind == "jobs" {
+			must(client.CreateJob(context.Background(), boomerang.NewJob{Queue: subject, Handler: subject, Payload: payload}))
+			return
+		}
 		callback := boomerang.Callback{URL: "https://shop.example.com/hooks/orders"}
 		task := boomerang.NewTask{Payload: payload, Delay: time.Hour, Callback: &callback}
-		if orders {
+		if kind == "orders" {
 			id := strconv.FormatInt(number, 10)
 			callback.URL += "/" + id
 			task.Key = "order-" + id
@@ -103,6 +109,38 @@ func publishRange(publish publisher, after, last int64, callers int) {
 	group.Wait()
 }
 
+// publishSteadily starts `rate` calls per second, and returns their median duration.
+func publishSteadily(publish publisher, after, last int64, rate int) time.Duration {
+	durations := make([]time.Duration, last-after)
+	var group sync.WaitGroup
+	started := time.Now()
+	for index := range durations {
+		time.Sleep(time.Until(started.Add(time.Duration(index) * time.Second / time.Duration(rate))))
+		group.Go(func() {
+			payload := make([]byte, payloadBytes)
+			rand.Read(payload)
+			sent := time.Now()
+			publish(after+1+int64(index), payload)
+			durations[index] = time.Since(sent)
+		})
+	}
+	group.Wait()
+	slices.Sort(durations)
+	return durations[len(durations)/2]
+}
+
+// serverCPUTime adds up the CPU time of the processes in $SERVER_PIDS and their finished children.
+func serverCPUTime() (total time.Duration) {
+	const tick = 10 * time.Millisecond
+	for _, pid := range strings.Fields(os.Getenv("SERVER_PIDS")) {
+		stat := string(must(os.ReadFile("/proc/" + pid + "/stat")))
+		for _, ticks := range strings.Fields(stat[strings.LastIndex(stat, ")"):])[12:16] {
+			total += time.Duration(must(strconv.Atoi(ticks))) * tick
+		}
+	}
+	return total
+}
+
 func cpuTime() time.Duration {
 	var usage syscall.Rusage
 	syscall.Getrusage(syscall.RUSAGE_SELF, &usage)
@@ -110,31 +148,38 @@ func cpuTime() time.Duration {
 }
 
 func main() {
-	kind := flag.String("kind", "", "what to store: tasks or orders in Boomerang, or messages in NATS")
+	kind := flag.String("kind", "", "what to store: tasks, orders or jobs in Boomerang, or messages in NATS")
 	list := flag.String("servers", "", "comma-separated URLs of Boomerang nodes, or addresses of NATS servers that are named after them")
 	warmUp := flag.Int64("warm-up", 0, "number of calls before the measurement")
 	count := flag.Int64("count", 1000, "number of measured calls")
 	callers := flag.Int("callers", 64, "number of concurrent calls")
+	rate := flag.Int("rate", 0, "calls per second, instead of as many as possible")
 	flag.Parse()
 
 	servers := strings.Split(*list, ",")
 	var publish publisher
 	switch *kind {
-	case "tasks", "orders":
-		publish = boomerangPublisher(servers, *kind == "orders")
+	case "tasks", "orders", "jobs":
+		publish = boomerangPublisher(servers, *kind)
 	case "messages":
 		publish = natsPublisher(servers)
 	default:
-		log.Fatal("--kind must be tasks, orders or messages")
+		log.Fatal("--kind must be tasks, orders, jobs or messages")
 	}
 
 	total := *warmUp + *count
 	publishRange(publish, 0, *warmUp, *callers)
 	started := time.Now()
-	cpuBefore := cpuTime()
-	publishRange(publish, *warmUp, total, *callers)
+	cpuBefore, serverCPUBefore := cpuTime(), serverCPUTime()
+	var value float64
+	if *rate > 0 {
+		value = publishSteadily(publish, *warmUp, total, *rate).Seconds() * 1000
+	} else {
+		publishRange(publish, *warmUp, total, *callers)
+		value = float64(*count) / time.Since(started).Seconds()
+	}
 	seconds := time.Since(started).Seconds()
-	cpu := cpuTime() - cpuBefore
+	cpu, serverCPU := cpuTime()-cpuBefore, serverCPUTime()-serverCPUBefore
 
 	// run.py checks Boomerang's count.
 	if *kind == "messages" {
@@ -143,9 +188,10 @@ func main() {
 		}
 	}
 	json.NewEncoder(os.Stdout).Encode(map[string]any{
-		"value":         float64(*count) / seconds,
+		"value":         value,
 		"count":         *count,
 		"seconds":       seconds,
 		"client_cpu_us": float64(cpu.Microseconds()) / float64(*count),
+		"server_cpu_us": float64(serverCPU.Microseconds()) / float64(*count),
 	})
 }
