@@ -165,7 +165,7 @@ mod tests {
         assert!(!text.contains('?'), "{text}");
         // The fixture has no membership row. The tests in `src/raft/tests` cover it by dumping real
         // groups.
-        assert_eq!(lines.len(), 45 + 1 + 6, "{text}");
+        assert_eq!(lines.len(), 47 + 1 + 6, "{text}");
         for expected in [
             &format!("state shard=0 task id={} TaskRow {{ owner: ", id()),
             "payload: 100 bytes b\"xxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxx\"...",

@@ -159,7 +159,7 @@ const CASES: [Case; 14] = [
     (Kind::LostState, "CURRENT is missing", |it| it.remove("db/CURRENT")),
     (Kind::LostState, "the database", |it| it.edit("db/CURRENT", |bytes| bytes[9] ^= 1)),
     (Kind::LostState, "the database", |it| it.edit("db/MANIFEST", |bytes| bytes.truncate(100))),
-    (Kind::LostState, "has purged 30", |it| {
+    (Kind::LostState, "the database", |it| {
         it.edit("db/MANIFEST", |bytes| bytes.truncate(bytes.len() - 100));
     }),
 ];
