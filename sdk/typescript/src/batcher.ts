@@ -19,8 +19,8 @@ export const BATCH_BYTES_MAX = 1_000_000;
 const BYTES_PER_CHAR_MAX = 3;
 
 /**
- * Limits the requests in flight. Even the fastest request waits for the network, so more of them can
- * overlap if that takes long. A busy server delays only some requests, and keeps getting few.
+ * Limits the requests in flight. Even the fastest request waits for the network, so more of them
+ * can overlap if that takes long. A busy server delays only some requests, and keeps getting few.
  */
 export class RequestLimit {
   value = IN_FLIGHT_MIN;
