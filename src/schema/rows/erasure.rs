@@ -25,7 +25,7 @@ impl Selection {
     }
 }
 
-/// A shard's copy of what is being erased. The shard accepts no new item that it selects.
+/// A shard's copy of the active selections. The shard rejects new items that match one.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ErasingRow {
     /// See [`ErasuresRow::version`]. A shard replaces its copy only with a higher version.

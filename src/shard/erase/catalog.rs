@@ -38,7 +38,7 @@ impl NewErasure {
 }
 
 impl Shard<'_, '_> {
-    /// A namespace loses its row at once, so nobody can log in to it, change it or resume it. Nodes
+    /// A namespace's row is deleted at once, so logins, changes and resumes fail. Nodes
     /// treat its ID as suspended.
     pub(crate) fn start_erasure(&mut self, new: NewErasure) -> Result<Reply, StoreError> {
         let mut row = self.rows.get(&Key::erasures())?.unwrap_or_default();

@@ -45,7 +45,7 @@ const GROUP_BYTES: usize = size_of::<GroupId>();
 /// Stored by position: add variants only at the end.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum EraseRequest {
-    /// Replaces the shard's copy of what is being erased, unless the copy is at least as new.
+    /// Replaces the shard's copy of the active selections, unless the copy is at least as new.
     Configure(ErasingRow),
     /// Erases the rows with these keys, which lack their group, if they are still selected. It is
     /// stale unless the shard is erasing the selection.

@@ -1,5 +1,5 @@
-//! Erases a namespace and a label on three nodes, and searches the disks and the API for what is
-//! left.
+//! Erases a namespace and a label on three nodes, and searches the disks and the API for
+//! remaining data.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -103,7 +103,7 @@ impl Tenant {
         });
     }
 
-    /// Creates what has no labels, and so is erased only with the namespace.
+    /// Creates the objects that have no labels, and so are erased only with the namespace.
     fn add_settings(&mut self, api: &Api) {
         let namespace = self.namespace;
         let settings = json!({"note": self.marker, "history_feed": {"retention": "1h"}});

@@ -26,7 +26,7 @@ use crate::{Service, jobs};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
-/// How long a step may wait before the cleanup begins again with what is current then.
+/// Timeout for one step. After it, the cleanup restarts with the current leaders and indexes.
 const STEP_WAIT: Duration = Duration::from_secs(60);
 /// How long entries are kept for a member that lacks them. After that, it needs a snapshot.
 const MEMBER_WAIT: Duration = Duration::from_secs(10);
@@ -177,7 +177,7 @@ async fn purge_raft_log(node: &Node, indexes: &BTreeMap<GroupId, u64>) -> Result
     wait(node, "replacing the files of its Raft log", is_replaced).await
 }
 
-/// Deletes the logs of the namespace's jobs that no longer exist. Nobody can read such a log.
+/// Deletes the logs of the namespace's jobs that no longer exist. No API returns such a log.
 async fn delete_job_logs(service: &Service, namespace: NamespaceId) -> Result<(), Problem> {
     let node = &service.node;
     let session = own_session(namespace);

@@ -180,7 +180,7 @@ impl Runner {
     }
 }
 
-/// Makes sure that every shard knows what is being erased. Returns the last rollback of any shard.
+/// Sends the active selections to every shard. Returns the time of the last rollback of any shard.
 async fn distribute(node: &Arc<Node>, erasing: &ErasingRow) -> Result<InstantMs, Problem> {
     let erasing = codec::encode(node.store.formats().write_format(), erasing).into();
     let request = EraseShardRequest { erasing, ..Default::default() };
