@@ -329,6 +329,8 @@ pub fn task_for_job(queue: &str, job: &proto::NewJob) -> proto::Task {
 /// Moves `task.job`, if set, into the task's payload, which is how it is stored. An empty `job`
 /// remains, for [`task_headers`]. Equal jobs produce equal payloads, so that the server can
 /// recognize a repeated create request. Leaves the task unchanged on an error.
+///
+/// The task also gets the job's labels, so that an erasure of one of them finds the payload.
 pub fn move_job_to_payload(task: &mut proto::Task) -> Result<(), Invalid> {
     let Some(job) = &task.job else { return Ok(()) };
     let queue = i32::from(callback_config::Protocol::Queue);
@@ -342,6 +344,9 @@ pub fn move_job_to_payload(task: &mut proto::Task) -> Result<(), Invalid> {
     // Only the job of a workflow step has its own expiry.
     if job.expires_after_ms > 0 {
         return Err(Invalid::new("job.expires_after_ms", "not allowed; set it on the task"));
+    }
+    for (key, value) in &job.labels {
+        task.labels.entry(key.clone()).or_insert_with(|| value.clone());
     }
     let job = task.job.replace(Box::default()).unwrap_or_default();
     set_job_payload(task, *job);

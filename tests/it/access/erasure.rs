@@ -163,6 +163,9 @@ impl Tenant {
             json!({"every": "1d", "payload": "@", "callback": callback, "labels": labels});
         self.send(api, "PUT schedules/@", schedule);
         self.send(api, "POST schedules/@/trigger", Value::Null);
+        // Only the job has the label.
+        let job = json!({"handler": "@", "payload": "@", "labels": labels});
+        self.send(api, "PUT schedules/job-@", json!({"every": "1d", "job": job}));
         self.paths.push("schedules".into());
         let many = json!({"delay": "1h", "payload": "@", "callback": callback, "labels": labels});
         self.send(api, "POST tasks/batch", json!({"tasks": vec![many; 1_000]}));
