@@ -818,9 +818,12 @@ type Job struct {
 	FailureHandler string `json:"failure_handler,omitzero"`
 	// Present if this job runs the failure_handler of another.
 	FailureOf *FailedJob `json:"failure_of,omitzero"`
+	// How often workers have claimed the job. Unlike attempt, it also grows after a release.
+	Claim int `json:"claim"`
 	// Most recent progress reported by a heartbeat of any attempt.
 	Progress Value `json:"progress,omitzero"`
-	// Absent until a worker claims the job. Lists omit its result, stack and log_tail.
+	// Absent until a worker claims the job, and in a lease. Lists omit its result, stack and
+	// log_tail.
 	LastAttempt *JobAttempt `json:"last_attempt,omitzero"`
 }
 
@@ -1328,7 +1331,8 @@ const (
 )
 
 // JobTemplate is the job that a schedule submits at each due time. The fields work as in a new
-// job. The job gets the schedule's labels and retry policy.
+// job. The job gets the schedule's labels and retry policy, and the schedule gets the job's
+// labels.
 type JobTemplate struct {
 	// Default: default.
 	Queue string `json:"queue,omitzero"`
@@ -1416,12 +1420,13 @@ type KeyOverrides struct {
 }
 
 type wireLease struct {
-	Job        Job           `json:"job"`
-	Token      string        `json:"token"`
-	ValidForMS int64         `json:"valid_for_ms"`
-	Steps      []JobStep     `json:"steps,omitzero"`
-	Linger     time.Duration `json:"linger,omitzero"`
-	Replays    bool          `json:"replays,omitzero"`
+	Job          Job           `json:"job"`
+	Token        string        `json:"token"`
+	ValidForMS   int64         `json:"valid_for_ms"`
+	Steps        []JobStep     `json:"steps,omitzero"`
+	Linger       time.Duration `json:"linger,omitzero"`
+	Replays      bool          `json:"replays,omitzero"`
+	ConfirmStart bool          `json:"confirm_start,omitzero"`
 }
 
 func (v wireLease) MarshalJSON() (data []byte, err error) {
@@ -3918,10 +3923,11 @@ type wireWorkerLoad struct {
 }
 
 type wireWorkerPoll struct {
-	Queues []string      `json:"queues"`
-	Slots  int           `json:"slots,omitzero"`
-	Wait   time.Duration `json:"wait,omitzero"`
-	Free   *Resources    `json:"free,omitzero"`
+	Queues   []string      `json:"queues"`
+	Slots    int           `json:"slots,omitzero"`
+	Wait     time.Duration `json:"wait,omitzero"`
+	Free     *Resources    `json:"free,omitzero"`
+	Prefetch bool          `json:"prefetch,omitzero"`
 }
 
 func (v wireWorkerPoll) MarshalJSON() (data []byte, err error) {

@@ -138,6 +138,8 @@ faults! {
     ForgetKeyRate = "forget-key-rate",
     /// A worker is promised the job's full lease, although its lease ends when it counts as dead.
     HideShortLease = "hide-short-lease",
+    /// A prefetched job may always start before the leader knows it.
+    SkipStartConfirmation = "skip-start-confirmation",
     /// Jobs do not expire.
     IgnoreExpiry = "ignore-expiry",
     /// Half of the tasks that wait for a job or workflow run are not notified of its end.

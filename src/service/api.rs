@@ -12,8 +12,9 @@ use boomerang_wire::responses::ResponseMessage;
 use boomerang_wire::routing::{RoutingContext, Target};
 use boomerang_wire::{operations, peer, proto};
 use bytes::Bytes;
-use futures::FutureExt;
 use futures::future::BoxFuture;
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt, StreamExt};
 use tokio_util::sync::CancellationToken;
 
 use crate::admin::erasure;
@@ -21,6 +22,7 @@ use crate::auth::sessions::Session;
 use crate::call::{Call, Source, Turn};
 use crate::handlers::{Variant, not_a_request};
 use crate::jobs::keys;
+use crate::jobs::worker_batches::{self, WorkerRequest};
 use crate::metrics::requests::RequestTimer;
 use crate::node::Node;
 use crate::node::executor::Executor;
@@ -211,6 +213,51 @@ pub fn call_in_trace(
     })
 }
 
+/// Handles a worker's requests for many jobs. Passes each result to `on_result` when it is ready,
+/// with the request's index. In metrics and traces, they count as one request.
+pub async fn call_each<O: WorkerRequest>(
+    service: &Service,
+    session: &Arc<Session>,
+    requests: Vec<(usize, O)>,
+    header: Option<TraceContext>,
+    mut on_result: impl FnMut(usize, Result<O::Response, Problem>),
+) {
+    let mut kind: Payload = O::default().into();
+    let timer = RequestTimer::start(&kind, session.caller.owner.namespace);
+    let span = RequestSpan::start(&service.node, session, &mut kind, header);
+    // None of these requests has a `validate` in the handler table.
+    let admitted =
+        check_suspension(service, session, &kind).and_then(|()| check(service, session, &kind));
+    let admitted = &admitted;
+    let send = |(indexes, batch): (Vec<usize>, _)| async move {
+        let response = async {
+            admitted.clone()?;
+            worker_batches::send(service, session, batch).await
+        };
+        (indexes, response.boxed().await)
+    };
+    let mut batches: FuturesUnordered<_> =
+        worker_batches::split(requests).into_iter().map(send).collect();
+    let mut first_error = None;
+    while let Some((indexes, response)) = batches.next().await {
+        let mut responses = response.map(|response| O::responses(response).into_iter());
+        for index in indexes {
+            let result = match responses.as_mut().map(Iterator::next) {
+                Ok(Some(response)) => Problem::check_response(response),
+                Ok(None) => Err(Problem::maybe_done("the leader returned no result for this job")),
+                Err(problem) => Err(problem.clone()),
+            };
+            first_error = first_error.or_else(|| result.as_ref().err().cloned());
+            on_result(index, result);
+        }
+    }
+    let outcome = first_error.map_or_else(|| Ok(Box::new(O::Response::default().into())), Err);
+    if let Some(mut span) = span {
+        span.finish(&outcome);
+    }
+    timer.finish(&service.node.metrics, &outcome);
+}
+
 /// Authorizes a request, routes it and waits for the response. Records no span and no metrics, and
 /// ignores a suspension, because the node itself makes these requests.
 fn call_unobserved(
@@ -263,6 +310,14 @@ impl Executor for Service {
         request: peer::PartitionRequest,
     ) -> Pending<peer::PartitionResponse> {
         Box::pin(async move { jobs::partition::handle(&self, &session, request).boxed().await })
+    }
+
+    fn worker_batch(
+        self: Arc<Self>,
+        session: Arc<Session>,
+        request: peer::WorkerBatchRequest,
+    ) -> Pending<peer::WorkerBatchResponse> {
+        Box::pin(async move { worker_batches::handle(&self, &session, request).boxed().await })
     }
 
     fn place_run(

@@ -75,7 +75,7 @@ use boomerang_callback::DestinationTester;
 use boomerang_callback::JobRunner;
 use boomerang_cluster::verify::DigestRegistry;
 use boomerang_cluster::{Cluster, PlacementControl};
-use boomerang_core::{InstantMs, NamespaceId, Permission, QueueName, QueueSettings};
+use boomerang_core::{InstantMs, NamespaceId, Partition, Permission, QueueName, QueueSettings};
 use boomerang_dispatch::propose::{DispatchTracker, Proposer};
 use boomerang_schema::rows::AuditRow;
 use boomerang_schema::sealing::Keyring;
@@ -315,6 +315,20 @@ impl Service {
 
     pub fn router(&self) -> &Router {
         &self.node.router
+    }
+
+    /// Like [`Router::slot_leaders`], with one slot for each partition of the queue. Empty if this
+    /// node does not know the queue yet.
+    pub fn partition_leaders(
+        &self,
+        namespace: NamespaceId,
+        queue: &QueueName,
+    ) -> Vec<(Option<String>, u16)> {
+        let settings = jobs::queues::settings(&self.node, namespace, queue).ok().flatten();
+        let slots = self.node.slots();
+        let groups = (0..settings.map_or(0, |settings| settings.partitions))
+            .map(|number| (slots.group_of(Partition::new(namespace, queue, number).slot), 1));
+        self.node.router.with_addresses(groups)
     }
 
     pub fn directory(&self) -> &Directory {

@@ -146,6 +146,7 @@ impl PeerHandler {
                 prepare(request, node, session, Response::RecordOutcome)
             }
             Request::EraseShard(request) => prepare(request, node, session, Response::EraseShard),
+            Request::WorkerBatch(request) => prepare(request, node, session, Response::WorkerBatch),
             Request::ShardFeed(request) => prepare(request, node, session, Response::ShardFeed),
         };
         // The handler finds the shard in this node's slot map, which can differ from the sender's

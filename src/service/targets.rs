@@ -443,6 +443,7 @@ mod tests {
             slots: 10,
             wait_ms: 5_000,
             free: None,
+            prefetch: false,
         };
         fixture.call(&fixture.admin(), poll).await.unwrap().leases
     }

@@ -300,6 +300,7 @@ impl Worker {
                 slots: slots.min(JOBS_MAX) as u32,
                 wait_ms: wait.as_millis() as u64,
                 free: Some(self.free_resources(&load)),
+                prefetch: false,
             };
             let sent = lease::now();
             let response = tokio::select! {

@@ -219,6 +219,11 @@ pub(crate) fn hex(bytes: Bytes) -> String {
     data_encoding::HEXLOWER.encode(&bytes)
 }
 
+/// Omits the attempt, which would only repeat the lease and its poll.
+pub(crate) fn leased_job(job: Option<proto::Job>) -> crate::Job {
+    proto::Job { attempts: Vec::new(), ..job.unwrap_or_default() }.into()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -198,6 +198,9 @@ pub struct NewJobs {
     /// If any job is invalid, none is stored. A full queue may accept some jobs and reject the rest
     #[schema(min_items = 1, max_items = 1_000)]
     pub jobs: Vec<NewJob>,
+    /// Adds `leaders` to the response
+    #[serde(default)]
+    pub with_leaders: bool,
 }
 
 /// Result for each job, in request order
@@ -206,6 +209,9 @@ pub struct JobBatchResult {
     pub results: Vec<JobBatchItem>,
     /// Number of rejected jobs
     pub rejected: usize,
+    /// Present after `with_leaders`
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub leaders: Option<Vec<crate::SlotLeader>>,
 }
 
 #[derive(Debug, Serialize, ToSchema)]

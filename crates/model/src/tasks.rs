@@ -134,6 +134,22 @@ pub struct NewTasks {
     /// Each task is stored independently, so some may be rejected while others succeed
     #[schema(min_items = 1, max_items = 1_000)]
     pub tasks: Vec<NewTask>,
+    /// Adds `leaders` to the response
+    #[serde(default)]
+    pub with_leaders: bool,
+}
+
+/// The node that stores the items whose idempotency keys name some slots
+///
+/// A list of these covers consecutive slots from 0, and repeats until all 4,096 are covered. A batch
+/// that is sent to its leader need not be forwarded.
+#[derive(Debug, Serialize, ToSchema)]
+pub struct SlotLeader {
+    /// The leader's advertised URL. Absent if it is not known
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub url: Option<String>,
+    /// Number of slots
+    pub slots: u16,
 }
 
 /// Result for each task, in request order
@@ -142,6 +158,9 @@ pub struct TaskBatchResult {
     pub results: Vec<TaskBatchItem>,
     /// Number of rejected tasks
     pub rejected: usize,
+    /// Present after `with_leaders`
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub leaders: Option<Vec<SlotLeader>>,
 }
 
 #[derive(Debug, Serialize, ToSchema)]

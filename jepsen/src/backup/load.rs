@@ -246,6 +246,7 @@ impl Load {
                 slots: 4,
                 wait_ms: 500,
                 free: None,
+                prefetch: false,
             };
             tasks.spawn(self.clone().work(poll));
         }

@@ -597,7 +597,7 @@ export interface JobFilter {
 
 /**
  * The job that a schedule submits at each due time. The fields work as in a new job. The job
- * gets the schedule's labels and retry policy.
+ * gets the schedule's labels and retry policy, and the schedule gets the job's labels.
  */
 export interface JobTemplate {
   /** Default: `default`. */
@@ -1784,12 +1784,17 @@ export interface Job {
   failureHandler: string | undefined;
   /** Present if this job runs the `failureHandler` of another. */
   failureOf: FailedJob | undefined;
+  /** How often workers have claimed the job. Unlike `attempt`, it also grows after a release. */
+  claim: number;
   /**
    * Most recent progress reported by a heartbeat of any attempt. A string, bytes or any JSON
    * value.
    */
   progress: any;
-  /** Absent until a worker claims the job. Lists omit its `result`, `stack` and `logTail`. */
+  /**
+   * Absent until a worker claims the job, and in a lease. Lists omit its `result`, `stack` and
+   * `logTail`.
+   */
   lastAttempt: JobAttempt | undefined;
   /** Default: the job's ID. */
   correlationId: string;
@@ -2278,7 +2283,7 @@ export interface Schedule {
   ended: Date | undefined;
   /**
    * The job that a schedule submits at each due time. The fields work as in a new job. The job
-   * gets the schedule's labels and retry policy.
+   * gets the schedule's labels and retry policy, and the schedule gets the job's labels.
    */
   job: JobTemplate | undefined;
   /** The workflow that a schedule runs. */

@@ -4136,6 +4136,11 @@ export interface components {
             /** @description The handler that runs if the job finally fails or is cancelled. */
             failure_handler?: string;
             failure_of?: components["schemas"]["FailedJob"] | null;
+            /**
+             * Format: int32
+             * @description How often workers have claimed the job. Unlike `attempt`, it also grows after a release.
+             */
+            claim: number;
             /** @description Most recent progress reported by a heartbeat of any attempt. */
             progress?: unknown;
             /** @description The progress in base64, if it is neither JSON nor text. */
@@ -4192,6 +4197,8 @@ export interface components {
             results: components["schemas"]["JobBatchItem"][];
             /** @description Number of rejected jobs */
             rejected: number;
+            /** @description Present after `with_leaders` */
+            leaders?: components["schemas"]["SlotLeader"][] | null;
         };
         /**
          * @description Request to apply an action to all jobs that match a filter
@@ -4252,6 +4259,11 @@ export interface components {
              */
             slots?: number | null;
             free?: components["schemas"]["Resources"] | null;
+            /**
+             * @description The worker may not start the jobs at once. It announces each start with a heartbeat or a
+             *     step. Until then, the job's timeout does not run, and an expired lease uses no attempt.
+             */
+            prefetch?: boolean;
         };
         /** @description A command for `sh -c`, or an array of a program and its arguments */
         JobCommand: string | string[];
@@ -4491,7 +4503,7 @@ export interface components {
         };
         /**
          * @description The job that a schedule submits at each due time. The fields work as in a new job. The job gets
-         *     the schedule's labels and retry policy.
+         *     the schedule's labels and retry policy, and the schedule gets the job's labels.
          */
         JobTemplate: {
             /** @description Default: `default`. */
@@ -4605,7 +4617,7 @@ export interface components {
         };
         /** @description A worker's exclusive, time-limited claim on a job. */
         Lease: {
-            /** @description The job, including its input and the new attempt. */
+            /** @description The job, with its input and without `last_attempt`. */
             job: components["schemas"]["Job"];
             /** @description The lease token. Send it with every heartbeat, log append and final report. */
             token: string;
@@ -4623,6 +4635,11 @@ export interface components {
              *     worker should fail the job if its handler does not reach every stored run.
              */
             replays?: boolean;
+            /**
+             * @description Only after `prefetch`: the worker must not start the job until a heartbeat has succeeded
+             *     without `cancel`. Otherwise it may send that heartbeat after the start.
+             */
+            confirm_start?: boolean;
         };
         /** @description State of a lease after a heartbeat. */
         LeaseExtended: {
@@ -5064,6 +5081,8 @@ export interface components {
             queue?: string | null;
             /** @description If any job is invalid, none is stored. A full queue may accept some jobs and reject the rest */
             jobs: components["schemas"]["NewJob"][];
+            /** @description Adds `leaders` to the response */
+            with_leaders?: boolean;
         };
         /** @description Settings of a namespace. */
         NewNamespace: {
@@ -5290,6 +5309,8 @@ export interface components {
         NewTasks: {
             /** @description Each task is stored independently, so some may be rejected while others succeed */
             tasks: components["schemas"]["NewTask"][];
+            /** @description Adds `leaders` to the response */
+            with_leaders?: boolean;
         };
         /** @description Upcoming due times of a task. For a task without a timetable, only `times` is set. */
         NextTimes: {
@@ -5799,6 +5820,11 @@ export interface components {
             slots?: number | null;
             wait?: components["schemas"]["Duration"] | null;
             free?: components["schemas"]["Resources"] | null;
+            /**
+             * @description The worker may not start the jobs at once. It announces each start with a heartbeat or a
+             *     step. Until then, the job's timeout does not run, and an expired lease uses no attempt.
+             */
+            prefetch?: boolean;
         };
         /** @description Result of purging a queue. */
         QueuePurged: {
@@ -6577,6 +6603,21 @@ export interface components {
             /** @description Sorted by name. Secrets are redacted. */
             settings: components["schemas"]["Setting"][];
         };
+        /**
+         * @description The node that stores the items whose idempotency keys name some slots
+         *
+         *     A list of these covers consecutive slots from 0, and repeats until all 4,096 are covered. A batch
+         *     that is sent to its leader need not be forwarded.
+         */
+        SlotLeader: {
+            /** @description The leader's advertised URL. Absent if it is not known */
+            url?: string | null;
+            /**
+             * Format: int32
+             * @description Number of slots
+             */
+            slots: number;
+        };
         /** @description A step of a workflow run and its current state. */
         Step: {
             /** @description The step's ID. A child step's ID includes its index, such as `resize[3]`. */
@@ -6874,6 +6915,8 @@ export interface components {
             results: components["schemas"]["TaskBatchItem"][];
             /** @description Number of rejected tasks */
             rejected: number;
+            /** @description Present after `with_leaders` */
+            leaders?: components["schemas"]["SlotLeader"][] | null;
         };
         /**
          * @description Request to apply an action to all tasks that match a filter
@@ -7241,6 +7284,11 @@ export interface components {
             slots?: number | null;
             wait?: components["schemas"]["Duration"] | null;
             free?: components["schemas"]["Resources"] | null;
+            /**
+             * @description The worker may not start the jobs at once. It announces each start with a heartbeat or a
+             *     step. Until then, the job's timeout does not run, and an expired lease uses no attempt.
+             */
+            prefetch?: boolean;
         };
         /**
          * @description The properties that a worker reports when it registers.

@@ -348,6 +348,7 @@ export function parseJob(wire: Wire["Job"]): models.Job {
     children: wire.children == null ? undefined : parseChildCounts(wire.children),
     failureHandler: wire.failure_handler ?? undefined,
     failureOf: wire.failure_of == null ? undefined : parseFailedJob(wire.failure_of),
+    claim: wire.claim,
     progress: binaryOr(wire.progress_base64, wire.progress),
     lastAttempt: wire.last_attempt == null ? undefined : parseJobAttempt(wire.last_attempt),
     correlationId: wire.correlation_id ?? wire.id,

@@ -251,7 +251,7 @@ impl JobRow {
     pub fn has_timed_out(&self, now_ms: InstantMs) -> bool {
         self.running().is_some_and(|attempt| {
             let elapsed_ms = now_ms.saturating_sub(attempt.started_ms);
-            self.spec.timeout_ms > 0 && elapsed_ms >= self.spec.timeout_ms
+            self.spec.timeout_ms > 0 && elapsed_ms >= self.spec.timeout_ms && !attempt.is_prefetched
         })
     }
 
@@ -393,7 +393,10 @@ pub struct JobAttemptRow {
     /// The client that claimed the job. No other client may use the lease token.
     pub holder: ClientNumber,
     pub token: Fence,
+    /// The time of the claim, until the worker announces the start of a prefetched job.
     pub started_ms: InstantMs,
+    /// Whether the worker has prefetched the job, and has not announced its start.
+    pub is_prefetched: bool,
     /// How long the claim and each heartbeat reserve the job: the job's `lease_ms`, or the time
     /// after which the worker counts as dead if that is shorter.
     pub lease_ms: u64,

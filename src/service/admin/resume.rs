@@ -254,8 +254,13 @@ mod tests {
     async fn poll(fixture: &TestNode, queue: &str) -> Vec<proto::Lease> {
         let queues = vec![queue.to_owned()];
         let worker_id = "w".to_owned();
-        let poll =
-            proto::PollQueuesRequest { queues, worker_id, slots: 10, wait_ms: 3_000, free: None };
+        let poll = proto::PollQueuesRequest {
+            queues,
+            worker_id,
+            slots: 10,
+            wait_ms: 3_000,
+            ..Default::default()
+        };
         fixture.call(&fixture.admin(), poll).await.unwrap().leases
     }
 

@@ -183,6 +183,7 @@ pub(crate) fn job_to_proto(
         due_ms,
         ended_ms: job.ended_ms,
         attempt: job.attempt,
+        claim: job.last_attempt.as_ref().map_or(0, |attempt| attempt.claim),
         attempts_max: spec.retry.attempts_max,
         lease_ms,
         timeout_ms: spec.timeout_ms,

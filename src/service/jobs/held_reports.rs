@@ -64,18 +64,18 @@ pub(super) fn current() -> Option<Arc<HeldReports>> {
     HELD_REPORTS.try_with(Option::clone).ok().flatten()
 }
 
-/// Returns what to propose in place of `proposal`: nothing if it is a report that is now held, and
-/// otherwise the held reports followed by `proposal`.
-pub(super) fn combine(proposal: JobProposal) -> Vec<JobProposal> {
-    let Some(held) = current() else { return vec![proposal] };
+/// Returns what to propose in place of `proposals`: nothing if they are reports that are now held,
+/// and otherwise the held reports followed by `proposals`.
+pub(super) fn combine(proposals: Vec<JobProposal>) -> Vec<JobProposal> {
+    let Some(held) = current() else { return proposals };
     let mut reports = held.reports.lock();
     if let Some(reports) = reports.as_mut()
-        && matches!(*proposal.request, JobRequest::Finish(..))
+        && proposals.iter().all(|proposal| matches!(*proposal.request, JobRequest::Finish(..)))
     {
-        reports.push(proposal);
+        reports.extend(proposals);
         return Vec::new();
     }
-    reports.take().into_iter().flatten().chain([proposal]).collect()
+    reports.take().into_iter().flatten().chain(proposals).collect()
 }
 
 impl HeldReports {

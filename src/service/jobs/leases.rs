@@ -13,7 +13,7 @@ use boomerang_wire::proto::{
 
 use super::convert::shown_due_ms;
 use super::read::lease;
-use super::state::{change_job, propose};
+use super::state::{JobProposal, accept, change_proposal, propose_all};
 use crate::Service;
 use crate::auth::sessions::Session;
 use crate::common::check_field_size;
@@ -35,17 +35,24 @@ pub(crate) async fn heartbeat(
     request: HeartbeatJobRequest,
     respond: Respond<HeartbeatJobResponse>,
 ) {
+    propose_all(&service.node, heartbeat_proposal(service, &session, request, respond)).await;
+}
+
+/// `None` if the request has been rejected.
+pub(super) fn heartbeat_proposal(
+    service: &Service,
+    session: &Session,
+    request: HeartbeatJobRequest,
+    respond: Respond<HeartbeatJobResponse>,
+) -> Option<JobProposal> {
     let progress_bytes = request.progress.as_ref().map_or(0, |progress| progress.len());
-    if let Err(invalid) = check_field_size("progress", progress_bytes, PROGRESS_BYTES_MAX) {
-        return respond(Err(invalid.into()));
-    }
-    let lease = match lease(&session, &request.job_id, &request.token) {
-        Ok(lease) => lease,
-        Err(problem) => return respond(Err(problem)),
-    };
+    let lease = check_field_size("progress", progress_bytes, PROGRESS_BYTES_MAX)
+        .map_err(Problem::from)
+        .and_then(|()| lease(session, &request.job_id, &request.token));
+    let (lease, respond) = accept(lease, respond)?;
     let group = service.node.group_of(lease.id);
     let request = JobRequest::Heartbeat(lease, request.progress);
-    propose(&service.node, group, request, move |reply| respond(reply.map(extended))).await;
+    Some(JobProposal::new(group, request, move |reply| respond(reply.map(extended))))
 }
 
 fn extended(reply: JobReply) -> HeartbeatJobResponse {
@@ -70,7 +77,17 @@ pub(crate) async fn finish(
     request: FinishJobRequest,
     respond: Respond<FinishJobResponse>,
 ) {
-    change_job(&service.node, validate_finish(service, &session, request), respond, finished).await;
+    propose_all(&service.node, finish_proposal(service, &session, request, respond)).await;
+}
+
+/// `None` if the request has been rejected.
+pub(super) fn finish_proposal(
+    service: &Service,
+    session: &Session,
+    request: FinishJobRequest,
+    respond: Respond<FinishJobResponse>,
+) -> Option<JobProposal> {
+    change_proposal(&service.node, validate_finish(service, session, request), respond, finished)
 }
 
 fn validate_finish(

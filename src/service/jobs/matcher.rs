@@ -44,7 +44,7 @@ use boomerang_schema::rows::jobs::{
 use boomerang_schema::table::StateRow;
 use boomerang_schema::{StoreError, codec, table};
 use boomerang_shard::jobs::{
-    ClaimJobs, CloseClaim, CloseReason, JobReply, JobRequest, PartitionUpdate,
+    ClaimJobs, CloseClaim, CloseReason, JobReply, JobRequest, PartitionUpdate, must_confirm_start,
 };
 use boomerang_wire::peer::partition_request::close_claim::Reason;
 use boomerang_wire::peer::{PartitionResponse, partition_request};
@@ -117,6 +117,7 @@ pub(super) struct Poll {
     offer: WorkerOffer,
     /// See [`ClaimJobs::lease_ms_max`].
     lease_ms_max: Option<u64>,
+    is_prefetch: bool,
     /// Maximum number of jobs to claim. 0 for a peek.
     jobs_max: usize,
     /// The worker's reports, to be proposed with the claim.
@@ -264,6 +265,7 @@ pub(crate) async fn claim(
         request_id: claim_id(&request.request_id, queue.partition(number)),
         offer,
         lease_ms_max: Some(request.lease_ms_max).filter(|lease_ms| *lease_ms > 0),
+        is_prefetch: request.prefetch,
         jobs_max: request.slots as usize,
         reports: held_reports::current(),
         received_at,
@@ -865,6 +867,7 @@ impl PartitionContext {
             jobs: jobs.iter().map(|position| position.id).collect(),
             numbers: jobs.iter().map(|position| position.number).collect(),
             request_id: Some(poll.request_id),
+            is_prefetch: poll.is_prefetch,
         };
         let reply = Box::pin(propose_and_wait(node, *group, JobRequest::Claim(claim)));
         self.build_response(HELD_REPORTS.scope(poll.reports.clone(), reply).await?, waited_ms)
@@ -903,6 +906,7 @@ impl PartitionContext {
             // A retry of the job can reopen a failure, and so change the handler's path.
             let replays = node.config.testing.replays_steps
                 && job.steps.as_ref().is_none_or(|steps| steps.replays == 0);
+            let confirm_start = must_confirm_start(&job);
             let full_lease_ms = job.spec.lease_ms;
             let job = proto::Job {
                 input: Some(input),
@@ -916,6 +920,7 @@ impl PartitionContext {
                 steps,
                 linger_ms,
                 replays,
+                confirm_start,
             });
         }
         Ok(PartitionResponse { leases, is_closed, ..Default::default() })

@@ -39,6 +39,7 @@ pub(crate) mod submit;
 #[cfg(test)]
 mod tests;
 pub(crate) mod waiting;
+pub mod worker_batches;
 pub(crate) mod workers;
 
 use std::collections::{BTreeMap, HashMap};

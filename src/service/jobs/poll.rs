@@ -174,6 +174,7 @@ struct ActivePoll {
     handlers: Handlers,
     /// See [`Claim::lease_ms_max`].
     lease_ms_max: u64,
+    is_prefetch: bool,
     reserved_by: Option<Partition>,
     received_at: Instant,
     deadline: Instant,
@@ -211,6 +212,7 @@ pub(crate) async fn poll(
         capacity: Resources::default(),
         handlers: Handlers::default(),
         lease_ms_max: 0,
+        is_prefetch: request.prefetch,
         reserved_by: None,
         received_at,
         deadline: received_at + wait_duration(request.wait_ms)?,
@@ -398,6 +400,7 @@ impl ActivePoll {
             handlers: self.handlers.0.to_vec(),
             lease_ms_max: self.lease_ms_max,
             request_id: self.request_id.clone(),
+            prefetch: self.is_prefetch,
         })
     }
 

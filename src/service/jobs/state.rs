@@ -141,6 +141,27 @@ pub(super) struct JobProposal {
     on_reply: ReplyCallback,
 }
 
+impl JobProposal {
+    /// `on_reply` receives the reply and must not block.
+    pub fn new(
+        group: GroupId,
+        request: JobRequest,
+        on_reply: impl FnOnce(Result<JobReply, Problem>) + Send + 'static,
+    ) -> Self {
+        let callback = move |reply: Result<Reply, ProposeError>| {
+            on_reply(match reply {
+                Ok(Reply::Job(JobReply::Rejected(rejection))) => {
+                    Err(rejection_to_problem(rejection, group))
+                }
+                Ok(Reply::Job(reply)) => Ok(reply),
+                Ok(other) => unreachable!("unexpected reply to a job request: {other:?}"),
+                Err(error) => Err(error.into()),
+            });
+        };
+        Self { group, request: Box::new(request), on_reply: Box::new(callback) }
+    }
+}
+
 /// Proposes requests of one holder. Those for the same shard share a log entry, if they fit into
 /// one and into the holder's budget.
 pub(super) async fn propose_together(node: &Node, proposals: Vec<JobProposal>) {
@@ -148,6 +169,7 @@ pub(super) async fn propose_together(node: &Node, proposals: Vec<JobProposal>) {
         Some(holder) => node.proposer.admission_for(holder),
         None => node.proposer.admission(),
     };
+    admission.reserve(proposals.len());
     for JobProposal { group, request, on_reply } in proposals {
         let proposal = Proposal::Plain(boomerang_shard::Request::Job(request));
         admission.put(group, proposal, on_reply).await;
@@ -155,27 +177,20 @@ pub(super) async fn propose_together(node: &Node, proposals: Vec<JobProposal>) {
     admission.send();
 }
 
-/// Proposes a request to a shard that this node leads, and returns once the request's order in the
-/// Raft log is fixed, or once it is held (see [`held_reports`]). `on_reply` receives the reply and
-/// must not block.
+/// Proposes requests of one holder to shards that this node leads. Returns once their order in the
+/// Raft log is fixed, or once they are held (see [`held_reports`]).
+pub(super) async fn propose_all(node: &Node, proposals: impl IntoIterator<Item = JobProposal>) {
+    propose_together(node, held_reports::combine(Vec::from_iter(proposals))).await;
+}
+
+/// Like [`propose_all`], for one request. `on_reply` receives the reply and must not block.
 pub(crate) async fn propose(
     node: &Node,
     group: GroupId,
     request: JobRequest,
     on_reply: impl FnOnce(Result<JobReply, Problem>) + Send + 'static,
 ) {
-    let callback = move |reply: Result<Reply, ProposeError>| {
-        on_reply(match reply {
-            Ok(Reply::Job(JobReply::Rejected(rejection))) => {
-                Err(rejection_to_problem(rejection, group))
-            }
-            Ok(Reply::Job(reply)) => Ok(reply),
-            Ok(other) => unreachable!("unexpected reply to a job request: {other:?}"),
-            Err(error) => Err(error.into()),
-        });
-    };
-    let proposal = JobProposal { group, request: Box::new(request), on_reply: Box::new(callback) };
-    propose_together(node, held_reports::combine(proposal)).await;
+    propose_all(node, [JobProposal::new(group, request, on_reply)]).await;
 }
 
 /// Like [`propose`], but returns the future of the reply.
@@ -209,10 +224,31 @@ pub(crate) async fn change_job<A: 'static>(
     respond: Respond<A>,
     to_response: fn(&JobRow, job::State, bool) -> A,
 ) {
-    let request = match request {
-        Ok(request) => request,
-        Err(problem) => return respond(Err(problem)),
-    };
+    propose_all(node, change_proposal(node, request, respond, to_response)).await;
+}
+
+/// Returns the request, or else responds with its error.
+pub(super) fn accept<T, A>(
+    request: Result<T, Problem>,
+    respond: Respond<A>,
+) -> Option<(T, Respond<A>)> {
+    match request {
+        Ok(request) => Some((request, respond)),
+        Err(problem) => {
+            respond(Err(problem));
+            None
+        }
+    }
+}
+
+/// The proposal for [`change_job`]. `None` if the request has been rejected.
+pub(super) fn change_proposal<A: 'static>(
+    node: &Arc<Node>,
+    request: Result<JobRequest, Problem>,
+    respond: Respond<A>,
+    to_response: fn(&JobRow, job::State, bool) -> A,
+) -> Option<JobProposal> {
+    let (request, respond) = accept(request, respond)?;
     let id = request.jobs()[0];
     let callback_node = node.clone();
     let is_finish = matches!(request, JobRequest::Finish(..));
@@ -232,12 +268,11 @@ pub(crate) async fn change_job<A: 'static>(
         }
         to_response(&job, state_to_proto(id, &job, callback_node.clock.now_ms()), changed)
     };
-    propose(node, node.group_of(id), request, move |reply| {
+    Some(JobProposal::new(node.group_of(id), request, move |reply| {
         respond(reply.map(to_response).map_err(|problem| match problem.code {
             // A cancellation or update conflicts only with a job that has started or finished.
             Code::Conflict if is_cancel || is_update => Problem { code: Code::TooLate, ..problem },
             _ => problem,
         }))
-    })
-    .await;
+    }))
 }

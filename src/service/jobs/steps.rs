@@ -29,13 +29,14 @@ use boomerang_wire::proto::{
     RecordJobStepsResponse, SignalJobRequest, SignalJobResponse, job_step,
 };
 use futures::FutureExt;
+use futures::future::BoxFuture;
 use prost::Message;
 
 use super::convert::{KEY_BYTES_MAX, correlation_id, job_from_proto};
 use super::leases::STORED_ERROR_BYTES_MAX;
 use super::queues;
 use super::read::{is_visible, job_id, lease};
-use super::state::{propose, propose_and_wait, rejection_to_problem};
+use super::state::{JobProposal, accept, propose_all, propose_and_wait, rejection_to_problem};
 use crate::Service;
 use crate::auth::sessions::Session;
 use crate::common::check_field_size;
@@ -57,12 +58,32 @@ pub(crate) async fn record(
     request: RecordJobStepsRequest,
     respond: Respond<RecordJobStepsResponse>,
 ) {
-    let ValidatedSteps { lease, steps, parent } = match validate_steps(service, &session, request) {
-        Ok(validated) => validated,
-        Err(problem) => return respond(Err(problem)),
-    };
+    match prepare(service, &session, request, respond) {
+        Some(Prepared::Ready(proposal)) => propose_all(&service.node, [proposal]).await,
+        Some(Prepared::NeedsQuota(start)) => start.await,
+        None => {}
+    }
+}
+
+pub(super) enum Prepared<'a> {
+    Ready(JobProposal),
+    /// Waits for a budget, and then reserves quota and proposes the steps in the background.
+    NeedsQuota(BoxFuture<'a, ()>),
+}
+
+/// `None` if the request has been rejected.
+pub(super) fn prepare<'a>(
+    service: &'a Service,
+    session: &Session,
+    request: RecordJobStepsRequest,
+    respond: Respond<RecordJobStepsResponse>,
+) -> Option<Prepared<'a>> {
+    let (ValidatedSteps { lease, steps, parent }, respond) =
+        accept(validate_steps(service, session, request), respond)?;
     let Some(parent) = parent.filter(|job| service.quotas.applies_to(job.owner)) else {
-        return store(&service.node, lease, steps, QuotaReservation::unlimited(), respond).await;
+        let reservation = QuotaReservation::unlimited();
+        let proposal = reserved_proposal(&service.node, lease, steps, reservation, respond);
+        return Some(Prepared::Ready(proposal));
     };
     let mut amount = Amount::default();
     for call in
@@ -77,22 +98,23 @@ pub(crate) async fn record(
     let work = async move {
         let reservation = quotas.reserve_calls(&node, owner, amount).await?;
         let (respond, response) = response_channel();
-        store(&node, lease, steps, reservation, respond).await;
+        propose_all(&node, [reserved_proposal(&node, lease, steps, reservation, respond)]).await;
         response.await
     };
     // Reserving quota may need a call to another node, which must not delay the heartbeats on the
     // worker's connection.
     let budget = &service.node.budgets.peer_calls;
-    respond_within_budget(budget, session.caller.holder(), bytes, respond, work.boxed()).await;
+    let holder = session.caller.holder();
+    Some(Prepared::NeedsQuota(respond_within_budget(budget, holder, bytes, respond, work.boxed())))
 }
 
-async fn store(
+fn reserved_proposal(
     node: &Arc<Node>,
     lease: Lease,
     steps: Vec<NewStep>,
     reservation: QuotaReservation,
     respond: Respond<RecordJobStepsResponse>,
-) {
+) -> JobProposal {
     let finish = move |reply: Result<JobReply, Problem>| {
         drop(reservation);
         respond(reply.map(|reply| {
@@ -113,7 +135,7 @@ async fn store(
         }
         reply => finish(reply),
     };
-    propose(node, group, JobRequest::RecordNewSteps(lease, steps), on_reply).await;
+    JobProposal::new(group, JobRequest::RecordNewSteps(lease, steps), on_reply)
 }
 
 /// The response repeats the request's steps, with the results that are stored for them.

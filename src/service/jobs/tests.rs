@@ -53,6 +53,7 @@ fn poll_request(slots: u32, wait_ms: u64) -> PollQueuesRequest {
         slots,
         wait_ms,
         free: None,
+        prefetch: false,
     }
 }
 

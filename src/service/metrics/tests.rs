@@ -423,6 +423,7 @@ async fn requests_are_counted_by_code_and_long_polls_are_not_timed() {
         slots: 1,
         wait_ms: 20_000,
         free: None,
+        prefetch: false,
     };
     submit(&fixture, "q", &[10_000]).await;
     fixture.call(&worker, poll).await.unwrap();

@@ -6,7 +6,8 @@ use boomerang_core::GroupId;
 use boomerang_wire::peer::{
     EraseShardRequest, EraseShardResponse, NotifyRequest, NotifyResponse, PartitionRequest,
     PartitionResponse, PlaceRunRequest, PlaceRunResponse, RecordOutcomeRequest,
-    RecordOutcomeResponse, ShardFeedRequest, ShardFeedResponse,
+    RecordOutcomeResponse, ShardFeedRequest, ShardFeedResponse, WorkerBatchRequest,
+    WorkerBatchResponse,
 };
 use boomerang_wire::proto::boomerang_envelope::Payload;
 use bytes::Bytes;
@@ -41,6 +42,12 @@ pub(crate) trait Executor: Send + Sync {
         session: Arc<Session>,
         request: PartitionRequest,
     ) -> Pending<PartitionResponse>;
+
+    fn worker_batch(
+        self: Arc<Self>,
+        session: Arc<Session>,
+        request: WorkerBatchRequest,
+    ) -> Pending<WorkerBatchResponse>;
 
     fn place_run(
         self: Arc<Self>,

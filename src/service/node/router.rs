@@ -171,6 +171,27 @@ impl Router {
         }
     }
 
+    /// For consecutive ranges of slots: the HTTP address of their leader, and their number.
+    pub fn slot_leaders(&self) -> Vec<(Option<String>, u16)> {
+        let slots = self.slots.slot_map();
+        let ranges = slots.slots.ranges_with_len();
+        self.with_addresses(ranges.map(|(range, count)| (GroupId::of_shard(range.shard), count)))
+    }
+
+    /// Replaces each group with the HTTP address of its leader, if that is known.
+    pub(crate) fn with_addresses(
+        &self,
+        groups: impl Iterator<Item = (GroupId, u16)>,
+    ) -> Vec<(Option<String>, u16)> {
+        let nodes = self.cluster.nodes();
+        let address = |group| {
+            let leader = self.cluster.leader(group)?;
+            let node = nodes.iter().find(|node| node.node_id == leader.node_id)?;
+            (!node.http.is_empty()).then(|| node.http.clone())
+        };
+        groups.map(|(group, count)| (address(group), count)).collect()
+    }
+
     /// A random node that hosts a replica of `group`, according to the placement table. Never
     /// returns this node or `failed_node`.
     fn random_replica_node(&self, group: GroupId, failed_node: Option<u64>) -> Option<u64> {

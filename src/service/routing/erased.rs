@@ -163,6 +163,8 @@ peer_requests! {
     ShardFeed(ShardFeedRequest) => ShardFeedResponse, shard_feed, idempotent, no_slot, unrecorded;
     EraseShard(EraseShardRequest) => EraseShardResponse, erase_shard, idempotent, no_slot,
         unrecorded;
+    WorkerBatch(WorkerBatchRequest) => WorkerBatchResponse, worker_batch, idempotent, leased_slot,
+        unrecorded;
     Notify(NotifyRequest) => NotifyResponse, notify, idempotent, notified_slot, unrecorded;
     RecordOutcome(RecordOutcomeRequest) => RecordOutcomeResponse, record_outcome, idempotent,
         no_slot, unrecorded;
@@ -207,6 +209,10 @@ fn run_slot(_: &Session, request: &peer::PlaceRunRequest) -> Option<Slot> {
 
 fn notified_slot(_: &Session, request: &peer::NotifyRequest) -> Option<Slot> {
     parse_slot(request.slot)
+}
+
+fn leased_slot(_: &Session, request: &peer::WorkerBatchRequest) -> Option<Slot> {
+    parse_slot(request.slot?)
 }
 
 fn no_slot<R>(_: &Session, _: &R) -> Option<Slot> {

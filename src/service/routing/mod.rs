@@ -11,6 +11,7 @@
 //! sees only a delay. A request is retried only if it is idempotent, has a request ID, or is known
 //! not to have been executed. Otherwise the response reports that the outcome is unknown.
 
+pub(crate) mod batch_results;
 pub(crate) mod batches;
 pub(crate) mod calls;
 pub(crate) mod erased;

@@ -311,6 +311,7 @@ async fn occurrence_cancels_previous_job() {
         slots: 9,
         wait_ms: 100,
         free: None,
+        prefetch: false,
     };
     assert_eq!(
         fixture.call(&fixture.admin(), poll).await.unwrap().leases.len(),

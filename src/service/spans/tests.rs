@@ -99,6 +99,7 @@ async fn claim(fixture: &TestNode) -> proto::Lease {
         slots: 1,
         wait_ms: 5_000,
         free: None,
+        prefetch: false,
     };
     fixture.call(&fixture.admin(), poll).await.unwrap().leases.remove(0)
 }

@@ -15,7 +15,6 @@ use boomerang_wire::responses::ResponseMessage;
 use boomerang_wire::routing::{CANCELLATIONS_MAX, Effect, RoutingContext, Target};
 use prost::Message;
 
-use super::batch_results::BatchResults;
 use super::finished::Ending;
 use super::{ChangeEvent, TargetTask, finished};
 use crate::Service;
@@ -23,6 +22,7 @@ use crate::auth::sessions::Session;
 use crate::node::Node;
 use crate::problem::Problem;
 use crate::response::Respond;
+use crate::routing::batch_results::BatchResults;
 use crate::routing::batches::{Batch, add_leader_hints, send_items};
 use crate::routing::leader::respond_in_background;
 

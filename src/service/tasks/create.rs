@@ -32,6 +32,7 @@ use futures::FutureExt;
 use prost::Message;
 use rand::RngExt;
 use sha2::{Digest, Sha256};
+use twox_hash::XxHash3_64;
 
 use super::{current_state, due_or_zero, keys, targets};
 use crate::auth::sessions::Session;
@@ -742,11 +743,12 @@ fn definition_hash(task: &mut Task, tags: &Tags, policy: PolicyId) -> [u8; 16] {
     task.callback = None;
     task.retry = None;
     task.dlq = None;
-    // Hash the payload separately, because encoding it would copy it.
+    // Hash the payload separately, because encoding it would copy it. A fast hash is enough: a
+    // collision could only confuse the requests of the client that has crafted it.
     let payload = std::mem::take(&mut task.payload);
     let mut hash = Sha256::new().chain_update(policy.0);
     hash.update((payload.len() as u64).to_be_bytes());
-    hash.update(&payload);
+    hash.update(XxHash3_64::oneshot(&payload).to_be_bytes());
     hash.update(task.encode_to_vec());
     task.payload = payload;
     for text in tags.labels().iter().flat_map(|(key, value)| [key, value]) {

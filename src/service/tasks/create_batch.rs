@@ -15,7 +15,6 @@ use boomerang_wire::routing::{
 };
 use prost::Message;
 
-use super::batch_results::BatchResults;
 use super::create::{TaskRoute, generate_idempotency_key, propose_task, quota_bytes};
 use crate::Service;
 use crate::auth::sessions::Session;
@@ -23,6 +22,7 @@ use crate::node::Node;
 use crate::problem::Problem;
 use crate::quotas::QuotaReservation;
 use crate::response::{Respond, response_channel};
+use crate::routing::batch_results::BatchResults;
 use crate::routing::batches::{Batch, add_leader_hints, is_not_leader, send_items};
 use crate::routing::leader::{reroute_permit, respond_in_background, respond_within_budget};
 

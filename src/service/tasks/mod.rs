@@ -2,7 +2,6 @@
 
 pub(crate) mod activity;
 mod attempts;
-mod batch_results;
 pub(crate) mod cancel;
 pub(crate) mod control;
 pub(crate) mod count;

@@ -102,6 +102,7 @@ async fn complete_job(fixture: &TestNode, result: &'static str) -> Value {
         slots: 1,
         wait_ms: 5_000,
         free: None,
+        prefetch: false,
     };
     let proto::Lease { job, token, .. } =
         fixture.call(&fixture.admin(), poll).await.unwrap().leases.remove(0);
@@ -393,6 +394,7 @@ async fn step_keeps_one_job_until_a_permanent_failure_and_retry_resumes_it() {
             slots: 1,
             wait_ms: 5_000,
             free: None,
+            prefetch: false,
         };
         let proto::Lease { job, token, .. } =
             fixture.call(&fixture.admin(), poll).await.unwrap().leases.remove(0);
@@ -773,6 +775,7 @@ async fn starter_cannot_access_or_replace_step_jobs_and_child_runs() {
         slots: 1,
         wait_ms: 5_000,
         free: None,
+        prefetch: false,
     };
     let proto::Lease { job, token, .. } =
         fixture.call(&fixture.admin(), poll).await.unwrap().leases.remove(0);

@@ -17,6 +17,9 @@
 //!
 //! No lease is ever revoked. Instead, a registered worker gets leases that end when it would count
 //! as dead. It therefore knows how long it has the job, and the system shard plays no part.
+//!
+//! A *prefetched* job is leased before its worker has room for it. Its attempt counts only from the
+//! first heartbeat or step. See [`must_confirm_start`].
 
 use boomerang_core::{Fence, IdempotencyHash, InstantMs, ItemId, JobState};
 use boomerang_faults::Fault;
@@ -54,6 +57,27 @@ fn has_expired(job: &JobRow, now_ms: InstantMs) -> bool {
     job.state == JobState::Waiting
         && job.expires_ms.is_some_and(|expires_ms| expires_ms < now_ms)
         && !Fault::IgnoreExpiry.is_on()
+}
+
+/// Whether the worker must announce the start of a prefetched job, and wait for the response.
+///
+/// Otherwise it may start at once, and die before the leader knows it. That run uses no attempt, so
+/// it is allowed only on the job's first claim, and only if a second run is allowed too.
+pub fn must_confirm_start(job: &JobRow) -> bool {
+    job.running().is_some_and(|attempt| {
+        let is_strict = job.spec.retry.attempts_max <= 1 || job.expires_ms.is_some();
+        attempt.is_prefetched
+            && (attempt.claim > 1 || is_strict)
+            && !Fault::SkipStartConfirmation.is_on()
+    })
+}
+
+/// Records that the worker has started the job, if it had only prefetched it.
+pub(super) fn start_prefetched(job: &mut JobRow, now_ms: InstantMs) {
+    if let Some(attempt) = job.last_attempt.as_mut().filter(|attempt| attempt.is_prefetched) {
+        attempt.is_prefetched = false;
+        attempt.started_ms = now_ms;
+    }
 }
 
 /// Whether a worker's report raises the job's `linger_ms`, and so wakes the job. A worker reports
@@ -170,6 +194,7 @@ impl Shard<'_, '_> {
             holder: claim.holder.client,
             token,
             started_ms: now_ms,
+            is_prefetched: claim.is_prefetch,
             lease_ms,
             lease_until_ms: now_ms + lease_ms,
             ended_ms: 0,
@@ -213,9 +238,12 @@ impl Shard<'_, '_> {
         for &id in &jobs {
             let lease = Lease { id, token, holder };
             if reason != CloseReason::Undelivered {
-                if matches!(self.heartbeat(lease, None)?, JobReply::Extended { cancel: false, .. })
+                if let Some(mut job) = self.leased_job(lease)?
+                    && !job.must_stop(self.meta.now_ms)
                 {
-                    leased.extend(self.job(id)?.map(|job| (id, job)));
+                    self.extend_lease(id, &mut job);
+                    self.rows.put(Key::job(self.group, id), &job);
+                    leased.push((id, job));
                 }
             } else if !was_repeated {
                 let finish = Finish {
@@ -314,16 +342,16 @@ impl Shard<'_, '_> {
     ) -> Result<JobReply, StoreError> {
         let Some(mut job) = self.leased_job(lease)? else { return Ok(STALE) };
         let now_ms = self.meta.now_ms;
-        let cancel = job.must_stop(now_ms);
-        let attempt = job.last_attempt.as_mut().expect("the lease is valid");
-        let until_ms =
-            attempt.lease_until_ms.max(if cancel { 0 } else { now_ms + attempt.lease_ms });
-        if until_ms > attempt.lease_until_ms && !Fault::LoseLeaseExtension.is_on() {
-            let key = |at_ms| Key::job_deadline(self.group, DeadlineKind::Lease, at_ms, lease.id);
-            self.rows.move_entry(Some(key(attempt.lease_until_ms)), Some(key(until_ms)));
-            self.emit_job_effect(JobEffect::Deadline(DeadlineKind::Lease, until_ms));
-            attempt.lease_until_ms = until_ms;
+        let is_prefetched = job.running().is_some_and(|attempt| attempt.is_prefetched);
+        let is_too_late = is_prefetched && job.expires_ms.is_some_and(|at_ms| at_ms < now_ms);
+        let cancel = job.must_stop(now_ms) || is_too_late;
+        if !cancel {
+            start_prefetched(&mut job, now_ms);
         }
+        let until_ms = match job.running() {
+            Some(attempt) if cancel => attempt.lease_until_ms,
+            _ => self.extend_lease(lease.id, &mut job),
+        };
         if let Some(progress) = progress {
             self.count_job(&job, -1)?;
             job.progress = progress;
@@ -331,6 +359,19 @@ impl Shard<'_, '_> {
         }
         self.rows.put(Key::job(self.group, lease.id), &job);
         Ok(JobReply::Extended { until_ms, remaining_ms: until_ms - now_ms, cancel })
+    }
+
+    /// Returns the new expiry of a running job's lease. The caller stores the job.
+    fn extend_lease(&mut self, id: ItemId, job: &mut JobRow) -> InstantMs {
+        let attempt = job.last_attempt.as_mut().expect("the job is running");
+        let until_ms = attempt.lease_until_ms.max(self.meta.now_ms + attempt.lease_ms);
+        if until_ms > attempt.lease_until_ms && !Fault::LoseLeaseExtension.is_on() {
+            let key = |at_ms| Key::job_deadline(self.group, DeadlineKind::Lease, at_ms, id);
+            self.rows.move_entry(Some(key(attempt.lease_until_ms)), Some(key(until_ms)));
+            self.emit_job_effect(JobEffect::Deadline(DeadlineKind::Lease, until_ms));
+            attempt.lease_until_ms = until_ms;
+        }
+        until_ms
     }
 
     /// Ends an attempt with its worker's report, and decides whether and when the job runs again.
@@ -466,6 +507,10 @@ impl Shard<'_, '_> {
         let (state, next_due_ms) = if attempt.started_ms < restored_ms && !job.cancelling {
             attempt.error =
                 format!("the cluster went down while worker '{}' had the job", attempt.worker);
+            (JobAttemptState::Released, Some(job.due_ms))
+        } else if attempt.is_prefetched && !job.cancelling {
+            attempt.error =
+                format!("worker '{}' prefetched the job, but announced no start", attempt.worker);
             (JobAttemptState::Released, Some(job.due_ms))
         } else if attempt.lease_ms < job.spec.lease_ms {
             attempt.error = format!("worker '{}' stopped sending heartbeats", attempt.worker);

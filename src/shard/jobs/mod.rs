@@ -62,6 +62,7 @@ use serde::{Deserialize, Serialize};
 
 pub use self::calls::{CHILD_CANCELLED, Call};
 pub(crate) use self::concurrency_keys::CachedKeys;
+pub use self::leases::must_confirm_start;
 pub use self::steps::{
     NewStep, STORED_RESULTS_BYTES_MAX, Signal, StepAction, StepFailure, short_hash,
 };
@@ -220,6 +221,8 @@ pub struct ClaimJobs {
     pub numbers: Vec<u64>,
     /// Identifies the poll and the partition. A second claim with this ID acts as a [`CloseClaim`].
     pub request_id: Option<IdempotencyHash>,
+    /// See [`leases`].
+    pub is_prefetch: bool,
 }
 
 /// Settles a claim whose response did not arrive. If the claim has not been applied yet, it will

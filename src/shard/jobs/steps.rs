@@ -34,6 +34,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::calls::Call;
+use super::leases::start_prefetched;
 use super::{JobEffect, JobRejection, JobReply, JobRequest, Lease};
 use crate::Shard;
 use crate::settle::deterministic_random;
@@ -362,6 +363,7 @@ impl Shard<'_, '_> {
         let has_open_steps = !open.is_empty();
         let has_progress = open.iter().any(|step| !matches!(step.action, StepAction::Fail(_)));
         let rows = self.change_steps(lease.id, &mut job, |shard, job| {
+            start_prefetched(job, shard.meta.now_ms);
             job.expires_ms = None;
             let mut steps = job.steps.take().unwrap_or_default();
             steps.requests = steps.requests.saturating_add(1);

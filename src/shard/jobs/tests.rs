@@ -5,6 +5,7 @@ pub(crate) mod flow_control;
 mod history;
 mod ids;
 mod pile_up;
+mod prefetch;
 pub(crate) mod steps;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -97,6 +98,8 @@ pub(crate) struct TestShard {
     granted: BTreeMap<ItemId, (Fence, InstantMs)>,
     /// The time of each concurrency key's latest claim under a rate limit.
     key_claims: BTreeMap<Hash, InstantMs>,
+    /// The jobs that may have had a run that used no attempt.
+    uncounted_runs: BTreeSet<ItemId>,
 }
 
 impl TestShard {
@@ -151,6 +154,7 @@ impl TestShard {
             holder: OWNER,
             worker: "w".parse().unwrap(),
             lease_ms_max: None,
+            is_prefetch: false,
             partition_limits: ClaimLimits::default(),
             key_limits: KEY_LIMITS,
             numbers: ids.iter().map(|id| jobs[id].number).collect(),
@@ -271,6 +275,7 @@ impl TestShard {
         let jobs_before = self.jobs();
         let reply = self.request(elapsed_ms, request.clone());
         self.check_failure_handlers(&jobs_before)?;
+        self.check_prefetched(&request, &jobs_before)?;
         let now_ms = self.meta.now_ms;
         match (request, reply) {
             (JobRequest::Claim(claim), JobReply::Claimed(claimed)) => {
@@ -489,7 +494,7 @@ fn random_job(rng: &mut StdRng) -> NewJob {
             cpu_millis: rng.random_range(0..levels).into(),
             ..Resources::default()
         },
-        retry: Retry { attempts_max: 3, ..Retry::default() },
+        retry: Retry { attempts_max: *[1, 3, 3, 3].choose(rng).unwrap(), ..Retry::default() },
         lease_ms: 20_000,
         timeout_ms: rng.random_range(0..2) * 25_000,
         idempotency_key,
@@ -626,6 +631,7 @@ fn injected_faults_are_detected() {
         Fault::ForgetOrder,
         Fault::ForgetKeyRate,
         Fault::IgnoreExpiry,
+        Fault::SkipStartConfirmation,
     ] {
         boomerang_faults::on_this_thread(&[fault]);
         let is_detected = rounds(30).any(|seed| TestShard::simulate(300, &mut seed.rng()).is_err());

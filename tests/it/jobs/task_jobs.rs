@@ -54,6 +54,7 @@ fn leader_failures_neither_lose_nor_duplicate_jobs() {
         slots: 10,
         wait_ms: 1_000,
         free: None,
+        prefetch: false,
     };
     let mut leases = Vec::new();
     eventually("each task's job is leased", || {
@@ -132,6 +133,7 @@ fn jobs_leases_and_keys_migrate_with_their_slots() {
         slots: 4,
         wait_ms: 1_000,
         free: None,
+        prefetch: false,
     };
     let old_leases: Vec<_> = (0..20).flat_map(|_| call_with_retry(client, &poll).leases).collect();
 

@@ -101,6 +101,7 @@ async fn end_attempts(
         slots: 256,
         wait_ms: 5_000,
         free: None,
+        prefetch: false,
     };
     while count > 0 {
         let leases = client.call(poll.clone()).await?.leases;

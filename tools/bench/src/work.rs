@@ -94,6 +94,7 @@ pub(super) async fn run(args: WorkBench, global: &Global) -> Result<Report, Tool
             slots,
             wait_ms: POLL_WAIT_MS,
             free: None,
+            prefetch: false,
         };
         worker_tasks.spawn(pool.clone().run_worker(client.clone(), poll));
     }

@@ -203,7 +203,7 @@ impl JobChange {
 }
 
 /// The job that a schedule submits at each due time. The fields work as in a new job. The job gets
-/// the schedule's labels and retry policy.
+/// the schedule's labels and retry policy, and the schedule gets the job's labels.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct JobTemplate {
@@ -554,6 +554,8 @@ pub struct Job {
     /// Present if this job runs the `failure_handler` of another.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub failure_of: Option<FailedJob>,
+    /// How often workers have claimed the job. Unlike `attempt`, it also grows after a release.
+    pub claim: u32,
     /// Most recent progress reported by a heartbeat of any attempt.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<Value>)]
@@ -561,7 +563,8 @@ pub struct Job {
     /// The progress in base64, if it is neither JSON nor text.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub progress_base64: Option<String>,
-    /// Absent until a worker claims the job. Lists omit its `result`, `stack` and `log_tail`.
+    /// Absent until a worker claims the job, and in a lease. Lists omit its `result`, `stack` and
+    /// `log_tail`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub last_attempt: Option<JobAttempt>,
     #[serde(flatten)]
@@ -614,6 +617,7 @@ impl Job {
             children: message.children.map(ChildCounts::from),
             failure_handler: message.failure_handler,
             failure_of: message.failure_of.map(FailedJob::from),
+            claim: message.claim,
             progress: Default::default(),
             progress_base64: Default::default(),
             last_attempt: Default::default(),
@@ -2016,6 +2020,10 @@ pub struct QueuePoll {
     /// Its registered labels always apply.
     #[serde(default, deserialize_with = "optional_object")]
     pub free: Option<Resources>,
+    /// The worker may not start the jobs at once. It announces each start with a heartbeat or a
+    /// step. Until then, the job's timeout does not run, and an expired lease uses no attempt.
+    #[serde(default)]
+    pub prefetch: bool,
 }
 
 impl QueuePoll {
@@ -2025,6 +2033,7 @@ impl QueuePoll {
             slots: convert::at_least_one("slots", self.slots)?,
             wait_ms: convert::wait_ms("wait", self.wait)?,
             free: self.free.map(|value| value.into_message()),
+            prefetch: self.prefetch,
             ..Default::default()
         })
     }
@@ -2046,6 +2055,10 @@ pub struct WorkerPoll {
     /// Its registered labels always apply.
     #[serde(default, deserialize_with = "optional_object")]
     pub free: Option<Resources>,
+    /// The worker may not start the jobs at once. It announces each start with a heartbeat or a
+    /// step. Until then, the job's timeout does not run, and an expired lease uses no attempt.
+    #[serde(default)]
+    pub prefetch: bool,
 }
 
 impl WorkerPoll {
@@ -2055,6 +2068,7 @@ impl WorkerPoll {
             slots: convert::at_least_one("slots", self.slots)?,
             wait_ms: convert::wait_ms("wait", self.wait)?,
             free: self.free.map(|value| value.into_message()),
+            prefetch: self.prefetch,
             ..Default::default()
         })
     }
@@ -2073,6 +2087,10 @@ pub struct JobClaim {
     /// Its registered labels always apply.
     #[serde(default, deserialize_with = "optional_object")]
     pub free: Option<Resources>,
+    /// The worker may not start the jobs at once. It announces each start with a heartbeat or a
+    /// step. Until then, the job's timeout does not run, and an expired lease uses no attempt.
+    #[serde(default)]
+    pub prefetch: bool,
 }
 
 impl JobClaim {
@@ -2081,6 +2099,7 @@ impl JobClaim {
             queues: self.queues,
             slots: convert::at_least_one("slots", self.slots)?,
             free: self.free.map(|value| value.into_message()),
+            prefetch: self.prefetch,
             ..Default::default()
         })
     }
@@ -2108,7 +2127,7 @@ impl From<proto::PollQueuesResponse> for Leases {
 /// A worker's exclusive, time-limited claim on a job.
 #[derive(Clone, Default, Serialize, ToSchema)]
 pub struct Lease {
-    /// The job, including its input and the new attempt.
+    /// The job, with its input and without `last_attempt`.
     pub job: Job,
     /// The lease token. Send it with every heartbeat, log append and final report.
     pub token: String,
@@ -2126,6 +2145,10 @@ pub struct Lease {
     /// worker should fail the job if its handler does not reach every stored run.
     #[serde(skip_serializing_if = "is_false")]
     pub replays: bool,
+    /// Only after `prefetch`: the worker must not start the job until a heartbeat has succeeded
+    /// without `cancel`. Otherwise it may send that heartbeat after the start.
+    #[serde(skip_serializing_if = "is_false")]
+    pub confirm_start: bool,
 }
 
 impl std::fmt::Debug for Lease {
@@ -2136,6 +2159,7 @@ impl std::fmt::Debug for Lease {
             .field("steps", &self.steps)
             .field("linger", &self.linger)
             .field("replays", &self.replays)
+            .field("confirm_start", &self.confirm_start)
             .finish_non_exhaustive()
     }
 }
@@ -2143,12 +2167,13 @@ impl std::fmt::Debug for Lease {
 impl From<proto::Lease> for Lease {
     fn from(message: proto::Lease) -> Self {
         Self {
-            job: Job::from(message.job.unwrap_or_default()),
+            job: convert::leased_job(message.job),
             token: message.token,
             valid_for_ms: message.valid_for_ms,
             steps: message.steps.into_iter().map(JobStep::from).collect(),
             linger: Span::unless_zero(message.linger_ms),
             replays: message.replays,
+            confirm_start: message.confirm_start,
         }
     }
 }

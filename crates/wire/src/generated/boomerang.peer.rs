@@ -844,7 +844,7 @@ pub struct ForwardRequest {
     #[prost(uint32, tag = "7")]
     pub group: u32,
     /// Only nodes can send the requests other than `envelope`, so the receiver trusts their fields.
-    #[prost(oneof = "forward_request::Request", tags = "3, 4, 5, 6, 8, 9, 10")]
+    #[prost(oneof = "forward_request::Request", tags = "3, 4, 5, 6, 8, 9, 10, 11")]
     pub request: ::core::option::Option<forward_request::Request>,
 }
 /// Nested message and enum types in `ForwardRequest`.
@@ -868,13 +868,15 @@ pub mod forward_request {
         RecordOutcome(super::RecordOutcomeRequest),
         #[prost(message, tag = "10")]
         EraseShard(super::EraseShardRequest),
+        #[prost(message, tag = "11")]
+        WorkerBatch(super::WorkerBatchRequest),
     }
 }
 /// The result of a forwarded request.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ForwardResponse {
-    #[prost(oneof = "forward_response::Result", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9")]
+    #[prost(oneof = "forward_response::Result", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10")]
     pub result: ::core::option::Option<forward_response::Result>,
 }
 /// Nested message and enum types in `ForwardResponse`.
@@ -902,6 +904,8 @@ pub mod forward_response {
         RecordOutcome(super::RecordOutcomeResponse),
         #[prost(message, tag = "9")]
         EraseShard(super::EraseShardResponse),
+        #[prost(message, tag = "10")]
+        WorkerBatch(super::WorkerBatchResponse),
     }
 }
 /// The error of a request other than an envelope. The fields are as in a client's response.
@@ -974,6 +978,9 @@ pub mod partition_request {
         /// Identifies the poll. 16 bytes.
         #[prost(bytes = "bytes", tag = "8")]
         pub request_id: ::prost::bytes::Bytes,
+        /// See `PollQueuesRequest.prefetch`.
+        #[prost(bool, tag = "9")]
+        pub prefetch: bool,
     }
     /// Returns the leases of an earlier `Claim`, or prevents it. See `shard::jobs::CloseClaim`.
     #[allow(clippy::all)]
@@ -1933,6 +1940,34 @@ pub struct EraseShardResponse {
     /// In response to `erasing`: when the shard was last restored or recovered, or 0.
     #[prost(uint64, tag = "4")]
     pub rollback_ms: u64,
+}
+/// A worker's requests for the jobs of one slot. See `service::jobs::worker_batches`.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct WorkerBatchRequest {
+    /// Absent if the job IDs are invalid.
+    #[prost(uint32, optional, tag = "1")]
+    pub slot: ::core::option::Option<u32>,
+    #[prost(message, repeated, tag = "2")]
+    pub heartbeats: ::prost::alloc::vec::Vec<super::HeartbeatJobRequest>,
+    #[prost(message, repeated, tag = "3")]
+    pub reports: ::prost::alloc::vec::Vec<super::FinishJobRequest>,
+    #[prost(message, repeated, tag = "4")]
+    pub steps: ::prost::alloc::vec::Vec<super::RecordJobStepsRequest>,
+    /// About how many bytes of stored results the response may contain.
+    #[prost(uint64, tag = "5")]
+    pub result_bytes_max: u64,
+}
+/// The result of each request in a `WorkerBatchRequest`, in the same order.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct WorkerBatchResponse {
+    #[prost(message, repeated, tag = "1")]
+    pub heartbeats: ::prost::alloc::vec::Vec<super::HeartbeatJobResponse>,
+    #[prost(message, repeated, tag = "2")]
+    pub reports: ::prost::alloc::vec::Vec<super::FinishJobResponse>,
+    #[prost(message, repeated, tag = "3")]
+    pub steps: ::prost::alloc::vec::Vec<super::RecordJobStepsResponse>,
 }
 /// Generated client implementations.
 #[cfg(feature = "grpc")]

@@ -6272,6 +6272,9 @@ pub struct Job {
     /// Present if this job runs the `failure_handler` of another.
     #[prost(message, optional, tag = "40")]
     pub failure_of: ::core::option::Option<FailedJob>,
+    /// How often workers have claimed the job. Unlike `attempt`, it also grows after a release.
+    #[prost(uint32, tag = "41")]
+    pub claim: u32,
 }
 /// Nested message and enum types in `Job`.
 pub mod job {
@@ -6866,6 +6869,10 @@ pub struct PollQueuesRequest {
     /// registered labels always apply.
     #[prost(message, optional, tag = "5")]
     pub free: ::core::option::Option<Resources>,
+    /// The worker may not start the jobs at once. It announces each start with a heartbeat or a step.
+    /// Until then, the job's timeout does not run, and an expired lease uses no attempt.
+    #[prost(bool, tag = "6")]
+    pub prefetch: bool,
 }
 /// The result of a `PollQueuesRequest`.
 #[allow(clippy::all)]
@@ -6910,6 +6917,10 @@ pub struct Lease {
     /// should fail the job if its handler does not reach every stored run.
     #[prost(bool, tag = "6")]
     pub replays: bool,
+    /// Only after `prefetch`: the worker must not start the job until a heartbeat has succeeded
+    /// without `cancel`. Otherwise it may send that heartbeat after the start.
+    #[prost(bool, tag = "7")]
+    pub confirm_start: bool,
 }
 /// Extends a job lease to the job's `lease_ms` from now. The response is sent once the extension is
 /// replicated.

@@ -215,6 +215,7 @@ async fn poll(client: &impl Transport, worker: String) -> Result<JobCallResult, 
         slots: POLL_SLOTS,
         wait_ms: POLL_WAIT_MS,
         free: None,
+        prefetch: false,
     };
     let mut leases = Vec::new();
     for lease in client.send(request).await?.leases {

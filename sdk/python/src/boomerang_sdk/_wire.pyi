@@ -18,6 +18,7 @@ class Lease(TypedDict):
     steps: NotRequired[list[dict[str, Any]]]
     linger: NotRequired[str]
     replays: NotRequired[bool]
+    confirm_start: NotRequired[bool]
 
 class LeaseExtended(TypedDict):
     valid_for_ms: int

@@ -718,7 +718,7 @@ class JobFilter(TypedDict, total=False):
 
 class JobTemplate(TypedDict, total=False):
     """The job that a schedule submits at each due time. The fields work as in a new job. The job
-    gets the schedule's labels and retry policy.
+    gets the schedule's labels and retry policy, and the schedule gets the job's labels.
     """
 
     queue: str
@@ -2421,12 +2421,16 @@ class Job:
     """The handler that runs if the job finally fails or is cancelled."""
     failure_of: Optional[FailedJob]
     """Present if this job runs the `failure_handler` of another."""
+    claim: int
+    """How often workers have claimed the job. Unlike `attempt`, it also grows after a release."""
     progress: Any
     """Most recent progress reported by a heartbeat of any attempt. A string, bytes or any JSON
     value.
     """
     last_attempt: Optional[JobAttempt]
-    """Absent until a worker claims the job. Lists omit its `result`, `stack` and `log_tail`."""
+    """Absent until a worker claims the job, and in a lease. Lists omit its `result`, `stack` and
+    `log_tail`.
+    """
     correlation_id: str
     """Default: the job's ID."""
     result: Any
@@ -2497,6 +2501,7 @@ class Job:
                 "failure_of": None
                 if wire.get("failure_of") is None
                 else FailedJob.of(wire["failure_of"]),
+                "claim": wire["claim"],
                 "progress": decode_field(wire, "progress"),
                 "last_attempt": None
                 if wire.get("last_attempt") is None
@@ -3284,7 +3289,7 @@ class Schedule:
     """When the task succeeded, failed or was cancelled. Unset until then."""
     job: Optional[JobTemplate]
     """The job that a schedule submits at each due time. The fields work as in a new job. The job
-    gets the schedule's labels and retry policy.
+    gets the schedule's labels and retry policy, and the schedule gets the job's labels.
     """
     workflow: Optional[WorkflowTarget]
     """The workflow that a schedule runs."""

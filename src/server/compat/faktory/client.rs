@@ -289,6 +289,7 @@ impl Client {
             slots: 1,
             wait_ms: FETCH_WAIT_MS,
             free: None,
+            prefetch: false,
         };
         let lease = default_if_transient(self.call_once(request).await)?.leases.pop();
         if lease.is_none() && self.shared.service.router().check_quorum().is_ok() {

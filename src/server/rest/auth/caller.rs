@@ -22,13 +22,15 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use boomerang_base::budget::Permit;
 use boomerang_base::trace::TraceContext;
 use boomerang_core::locks::Mutex;
-use boomerang_core::{ClientId, NamespaceId};
+use boomerang_core::{ClientId, NamespaceId, QueueName};
+use boomerang_model::SlotLeader;
 #[cfg(not(test))]
 use boomerang_openapi::IntoParams;
 use boomerang_service::Service;
-use boomerang_service::api::with_request_id;
+use boomerang_service::api::{self, with_request_id};
 use boomerang_service::auth::Origin;
 use boomerang_service::auth::sessions::{SESSION_ID_BYTES, Session, SessionError};
+use boomerang_service::jobs::worker_batches::WorkerRequest;
 use boomerang_service::login::handshake::{SessionOptions, authenticate};
 use boomerang_service::login::logins::Login;
 use boomerang_service::problem::Problem;
@@ -51,7 +53,7 @@ use utoipa::IntoParams;
 
 use super::cookies::{CookieJar, check_same_origin};
 use crate::headers::header_items;
-use crate::memory::RequestMemory;
+use crate::memory::{BUDGET_WAIT, RequestMemory};
 use crate::page_tokens::FilterHash;
 use crate::rest::Rest;
 use crate::rest::error::Failure;
@@ -252,6 +254,7 @@ pub(crate) struct HttpCaller {
     rest: Rest,
     session: Arc<Session>,
     auth_source: AuthSource,
+    scheme: &'static str,
     closing: CancellationToken,
     long_polls: Arc<Semaphore>,
     memory: Arc<RequestMemory>,
@@ -275,7 +278,6 @@ enum AuthSource {
 
 #[derive(Clone)]
 struct RedirectPreference {
-    scheme: &'static str,
     /// Path and query of the request.
     path: String,
     /// The caller's original session, which forwards requests to the leader instead of redirecting.
@@ -285,18 +287,11 @@ struct RedirectPreference {
 
 impl RedirectPreference {
     /// Returns `None` unless the request has `Prefer: redirect`.
-    fn from_request(
-        parts: &Parts,
-        scheme: &'static str,
-        forwarding_session: &Arc<Session>,
-    ) -> Option<Self> {
+    fn from_request(parts: &Parts, forwarding_session: &Arc<Session>) -> Option<Self> {
         let prefers_redirect = header_items(&parts.headers, PREFER).any(|item| item == "redirect");
         let path = parts.uri.path_and_query().map_or("/", |path| path.as_str());
-        prefers_redirect.then(|| Self {
-            scheme,
-            path: path.to_owned(),
-            forwarding_session: forwarding_session.clone(),
-        })
+        prefers_redirect
+            .then(|| Self { path: path.to_owned(), forwarding_session: forwarding_session.clone() })
     }
 }
 
@@ -367,6 +362,7 @@ impl HttpCaller {
             rest: rest.clone(),
             session,
             auth_source,
+            scheme: connection.scheme,
             closing: connection.closing.clone(),
             long_polls: connection.long_polls.clone(),
             memory: connection.memory.clone(),
@@ -485,10 +481,37 @@ impl HttpCaller {
         Ok(response)
     }
 
+    /// Like [`Self::call`] for each of a worker's requests. See [`api::call_each`].
+    pub async fn call_each<O: WorkerRequest>(
+        &self,
+        requests: Vec<(usize, O)>,
+        mut on_result: impl FnMut(usize, Result<O::Response, Failure>),
+    ) {
+        let mut on_result = |index, result: Result<_, Problem>| {
+            on_result(index, result.map_err(|problem| Failure::of_request(O::MESSAGE, problem)));
+        };
+        if let Err(exhausted) = self.memory.admit(&O::default().into(), BUDGET_WAIT).await {
+            return requests.iter().for_each(|(index, _)| on_result(*index, Err(exhausted.into())));
+        }
+        api::call_each(&self.rest.service, &self.session, requests, self.trace, on_result).await;
+    }
+
+    /// The leader of each slot that an idempotency key can name, for tasks or for a queue's jobs.
+    pub fn leaders(&self, queue: Option<&QueueName>) -> Vec<SlotLeader> {
+        let service = &self.rest.service;
+        let ranges = match queue {
+            None => service.router().slot_leaders(),
+            Some(queue) => service.partition_leaders(self.namespace(), queue),
+        };
+        let url = |address| format!("{}://{address}", self.scheme);
+        let leaders = ranges.into_iter();
+        leaders.map(|(address, slots)| SlotLeader { url: address.map(url), slots }).collect()
+    }
+
     /// Returns the URL of this request on the leader, if the caller prefers a redirect and the
     /// leader is known.
     fn redirect_location(&self, problem: &Problem) -> Option<String> {
-        let RedirectPreference { scheme, path, .. } = self.redirect.as_ref()?;
+        let RedirectPreference { path, .. } = self.redirect.as_ref()?;
         let leader = problem
             .detail
             .as_ref()
@@ -496,7 +519,7 @@ impl HttpCaller {
             .filter(|address| !address.is_empty())?;
         let nodes = self.rest.service.router().cluster().nodes();
         let node = nodes.into_iter().find(|node| node.tcp == *leader)?;
-        (!node.http.is_empty()).then(|| format!("{scheme}://{}{path}", node.http))
+        (!node.http.is_empty()).then(|| format!("{}://{}{path}", self.scheme, node.http))
     }
 }
 
@@ -556,8 +579,7 @@ impl FromRequestParts<Rest> for HttpCaller {
                 .get(REPEAT)
                 .is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(b"true")),
         });
-        let redirect =
-            RedirectPreference::from_request(parts, connection.scheme, &http_caller.session);
+        let redirect = RedirectPreference::from_request(parts, &http_caller.session);
         let Some(redirect) = redirect else { return Ok(http_caller) };
         // Use a separate session that redirects. The cached one is shared with requests that must
         // still be forwarded.

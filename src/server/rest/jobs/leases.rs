@@ -7,19 +7,19 @@ use axum::response::Response;
 use boomerang_core::Invalid;
 use boomerang_model::{
     AttemptEnd, AttemptEnded, HeartbeatRequest, HeartbeatRequests, HeartbeatResult,
-    HeartbeatResults, JobClaim, LeaseExtended, LeasePath, Leases, QueuePath, QueuePoll, ReportItem,
+    HeartbeatResults, JobClaim, JobReport, LeasePath, Leases, QueuePath, QueuePoll, ReportItem,
     ReportResults, StepRequests, StepResult, StepResults, WorkerPath, WorkerReport,
 };
 use boomerang_openapi::endpoint;
 use boomerang_service::jobs::held_reports::report_and_claim;
+use boomerang_service::jobs::worker_batches::{
+    UNCOUNTED_RESULT_BYTES, WorkerRequest, too_many_results,
+};
 use boomerang_service::problem::Problem;
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::finish_job_request::Outcome;
-use boomerang_wire::proto::{PollQueuesRequest, RecordJobStepsRequest, RecordJobStepsResponse};
-use futures::StreamExt;
-use futures::future::join_all;
-use futures::stream::FuturesUnordered;
-use prost::Message as _;
+use boomerang_wire::proto::{PollQueuesRequest, RecordJobStepsResponse};
+use prost::Message;
 use tokio_util::sync::CancellationToken;
 
 use crate::rest::auth::caller::HttpCaller;
@@ -73,29 +73,14 @@ pub(super) async fn report_jobs(
         caller.memory().reserve_batch(reports.len()).await.map_err(Problem::from)?;
     let caller = &caller.without_redirect();
     let has_leases = &CancellationToken::new();
-    let count = reports.len();
-    let mut results: Vec<Option<Result<AttemptEnded, Failure>>> = Vec::new();
-    results.resize_with(count, || None);
+    let mut results = Vec::new();
     let report_all = async {
-        let mut pending: FuturesUnordered<_> = reports
-            .into_iter()
-            .zip(&mut results)
-            .map(|(report, result)| async move {
-                *result = Some(match report.into_message() {
-                    Ok(request) => caller.call(request).await.map(AttemptEnded::from),
-                    Err(invalid) => Err(invalid.into()),
-                });
-            })
-            .collect();
         let timeout = async {
             has_leases.cancelled().await;
             tokio::time::sleep(ITEM_TIMEOUT).await;
         };
-        tokio::select! {
-            biased;
-            () = async { while pending.next().await.is_some() {} } => {}
-            () = timeout => {}
-        }
+        let requests = reports.into_iter().map(JobReport::into_message).collect();
+        results = run_batch(caller, requests, timeout, |_, response| Ok(response)).await;
     };
     let claim_next = async {
         let Some(Ok(request)) = claim.map(JobClaim::into_message) else { return Ok(Vec::new()) };
@@ -112,9 +97,8 @@ pub(super) async fn report_jobs(
     };
     let leases =
         report_and_claim(&rest.service, Box::pin(report_all), Box::pin(claim_next)).await?;
-    let timed_out = || Err(Problem::maybe_done("the report timed out; send it again").into());
-    let results = results.into_iter().map(|result| match result.unwrap_or_else(timed_out) {
-        Ok(ended) => ReportItem::Ended(ended),
+    let results = results.into_iter().map(|result| match result {
+        Ok(ended) => ReportItem::Ended(ended.into()),
         Err(failure) => ReportItem::Rejected { problem: Box::new(failure.into()) },
     });
     Ok(ok(&ReportResults { results: results.collect(), leases }))
@@ -126,6 +110,31 @@ fn needs_repeat(caller: &HttpCaller, code: Code) -> bool {
         code == Code::MaybeDone
             || id.is_repeat && matches!(code, Code::NotLeader | Code::Overloaded)
     })
+}
+
+/// Returns a result for each request. `check` gets each response when it is ready, with its index.
+async fn run_batch<O: WorkerRequest>(
+    caller: &HttpCaller,
+    requests: Vec<Result<O, Invalid>>,
+    timeout: impl Future<Output = ()>,
+    check: impl Fn(usize, O::Response) -> Result<O::Response, Failure>,
+) -> Vec<Result<O::Response, Failure>> {
+    let mut results = Vec::with_capacity(requests.len());
+    let mut valid = Vec::with_capacity(requests.len());
+    for (index, request) in requests.into_iter().enumerate() {
+        let request = request.map(|request| valid.push((index, request)));
+        results.push(request.err().map(|invalid| Err(invalid.into())));
+    }
+    let on_result = |index, result: Result<O::Response, Failure>| {
+        results[index] = Some(result.and_then(|response| check(index, response)));
+    };
+    tokio::select! {
+        biased;
+        () = caller.call_each(valid, on_result) => {}
+        () = timeout => {}
+    }
+    let timed_out = || Err(Problem::maybe_done("the request timed out; send it again").into());
+    results.into_iter().map(|result| result.unwrap_or_else(timed_out)).collect()
 }
 
 fn check_batch_size(field: &'static str, count: usize) -> Result<(), Failure> {
@@ -152,23 +161,14 @@ pub(super) async fn heartbeat_jobs(
     let _batch_memory =
         caller.memory().reserve_batch(requests.len()).await.map_err(Problem::from)?;
     let caller = &caller.without_redirect();
-    let results = requests.into_iter().map(|request| async move {
-        match heartbeat_in_batch(caller, request).await {
-            Ok(extended) => HeartbeatResult::Extended(extended),
-            Err(failure) => HeartbeatResult::Rejected { problem: Box::new(failure.into()) },
-        }
+    let requests = requests.into_iter().map(HeartbeatRequest::into_message).collect();
+    let timeout = tokio::time::sleep(ITEM_TIMEOUT);
+    let results = run_batch(caller, requests, timeout, |_, response| Ok(response)).await;
+    let results = results.into_iter().map(|result| match result {
+        Ok(extended) => HeartbeatResult::Extended(extended.into()),
+        Err(failure) => HeartbeatResult::Rejected { problem: Box::new(failure.into()) },
     });
-    Ok(ok(&HeartbeatResults { results: join_all(results).await }))
-}
-
-async fn heartbeat_in_batch(
-    caller: &HttpCaller,
-    request: HeartbeatRequest,
-) -> Result<LeaseExtended, Failure> {
-    match tokio::time::timeout(ITEM_TIMEOUT, caller.call(request.into_message()?)).await {
-        Ok(response) => Ok(response?.into()),
-        Err(_) => Err(Problem::maybe_done("the heartbeat timed out; send it again").into()),
-    }
+    Ok(ok(&HeartbeatResults { results: results.collect() }))
 }
 
 /// Record steps of several jobs
@@ -188,31 +188,20 @@ pub(super) async fn record_steps_of_jobs(
     let _batch_memory =
         caller.memory().reserve_batch(requests.len()).await.map_err(Problem::from)?;
     let caller = &caller.without_redirect();
-    let results = requests.into_iter().map(|request| async move {
-        match record_in_batch(caller, request.into_message()).await {
-            Ok(recorded) => StepResult::Recorded(recorded.into()),
-            Err(failure) => StepResult::Rejected { problem: Box::new(failure.into()) },
-        }
+    let requests: Vec<_> = requests.into_iter().map(|request| request.into_message()).collect();
+    let request_bytes: Vec<usize> =
+        requests.iter().map(|request| request.as_ref().map_or(0, Message::encoded_len)).collect();
+    let charge = |index: usize, response: RecordJobStepsResponse| {
+        let added = response.encoded_len().saturating_sub(request_bytes[index]);
+        let fits = added <= UNCOUNTED_RESULT_BYTES || caller.memory().hold_batch_result(added);
+        if fits { Ok(response) } else { Err(too_many_results().into()) }
+    };
+    let results = run_batch(caller, requests, std::future::pending(), charge).await;
+    let results = results.into_iter().map(|result| match result {
+        Ok(recorded) => StepResult::Recorded(recorded.into()),
+        Err(failure) => StepResult::Rejected { problem: Box::new(failure.into()) },
     });
-    Ok(ok(&StepResults { results: join_all(results).await }))
-}
-
-async fn record_in_batch(
-    caller: &HttpCaller,
-    request: Result<RecordJobStepsRequest, Invalid>,
-) -> Result<RecordJobStepsResponse, Failure> {
-    /// What a response may add to its request without being charged.
-    const UNCHARGED_BYTES: usize = 1024;
-    let request = request?;
-    let request_bytes = request.encoded_len();
-    let response = caller.call(request).await?;
-    let added_bytes = response.encoded_len().saturating_sub(request_bytes);
-    if added_bytes > UNCHARGED_BYTES && !caller.memory().hold_batch_result(added_bytes) {
-        return Err(
-            Problem::maybe_done("the batch's response is too large; send this again").into()
-        );
-    }
-    Ok(response)
+    Ok(ok(&StepResults { results: results.collect() }))
 }
 
 async fn finish(

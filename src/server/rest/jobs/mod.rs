@@ -106,7 +106,8 @@ async fn create_jobs(
             "not supported for batches; set idempotency_key on each job",
         ));
     }
-    let queue = queue_name(batch.queue.as_deref())?.to_string();
+    let name = queue_name(batch.queue.as_deref())?;
+    let queue = name.to_string();
     let mut jobs = Vec::new();
     for (position, job) in batch.jobs.into_iter().enumerate() {
         let message = if job.queue.as_ref().is_some_and(|job_queue| *job_queue != queue) {
@@ -116,7 +117,8 @@ async fn create_jobs(
         };
         jobs.push(message.map_err(|failure| failure.rename("", &format!("jobs[{position}]")))?);
     }
-    let responses = caller.without_redirect().call(CreateJobsRequest { queue, jobs }).await?.jobs;
+    let caller = caller.without_redirect();
+    let responses = caller.call(CreateJobsRequest { queue, jobs }).await?.jobs;
     let results = responses.into_iter().map(|response| match check_created(response) {
         Ok(response) => JobBatchItem::Submitted(response.into()),
         Err(failure) => JobBatchItem::Rejected { problem: failure.into() },
@@ -124,7 +126,8 @@ async fn create_jobs(
     let results: Vec<_> = results.collect();
     let rejected =
         results.iter().filter(|result| matches!(result, JobBatchItem::Rejected { .. })).count();
-    Ok(ok(&JobBatchResult { results, rejected }))
+    let leaders = batch.with_leaders.then(|| caller.leaders(Some(&name)));
+    Ok(ok(&JobBatchResult { results, rejected, leaders }))
 }
 
 /// `query` must have no parameters left but those of [`JobQuery`].

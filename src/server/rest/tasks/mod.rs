@@ -85,7 +85,7 @@ async fn create_task(
 async fn create_tasks(
     caller: HttpCaller,
     headers: HeaderMap,
-    Json(NewTasks { tasks }): Json<NewTasks>,
+    Json(NewTasks { tasks, with_leaders }): Json<NewTasks>,
 ) -> Result<Response, Failure> {
     if headers.contains_key(IDEMPOTENCY_KEY) {
         return Err(Failure::invalid(
@@ -101,7 +101,8 @@ async fn create_tasks(
     };
     let tasks = tasks.into_iter().enumerate().map(message).collect::<Result<Vec<_>, _>>()?;
     let request = CreateTasksRequest { tasks, origin: None };
-    let responses = caller.without_redirect().call(request).await?.responses;
+    let caller = caller.without_redirect();
+    let responses = caller.call(request).await?.responses;
     let results = responses.into_iter().map(|response| match Problem::check_response(response) {
         Ok(response) => TaskBatchItem::Created(response.into()),
         Err(problem) => TaskBatchItem::Rejected {
@@ -111,7 +112,8 @@ async fn create_tasks(
     let results: Vec<TaskBatchItem> = results.collect();
     let rejected =
         results.iter().filter(|result| matches!(result, TaskBatchItem::Rejected { .. })).count();
-    Ok(ok(&TaskBatchResult { results, rejected }))
+    let leaders = with_leaders.then(|| caller.leaders(None));
+    Ok(ok(&TaskBatchResult { results, rejected, leaders }))
 }
 
 /// Get a task

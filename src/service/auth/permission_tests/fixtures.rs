@@ -409,6 +409,7 @@ impl Fixture {
             slots: 1,
             wait_ms: 5_000,
             free: None,
+            prefetch: false,
         };
         node.call(worker, poll).await?.leases.pop().ok_or_else(|| missing("lease"))
     }

@@ -114,6 +114,7 @@ impl TestShard {
         let concurrency = *[0, 3].choose(rng).unwrap();
         ClaimJobs {
             lease_ms_max: rng.random_bool(0.3).then_some(15_000),
+            is_prefetch: rng.random_bool(0.5),
             partition_limits: ClaimLimits { concurrency, ..ClaimLimits::default() },
             ..self.claim(waiting.map(|(id, _)| id).sample(rng, 3))
         }

@@ -85,6 +85,7 @@ fn job_request(rows: &MemoryRows, rng: &mut StdRng, kind: usize, now_ms: u64) ->
             holder: OWNER,
             worker: "w".parse().unwrap(),
             lease_ms_max: None,
+            is_prefetch: false,
             partition_limits: ClaimLimits::default(),
             key_limits: ClaimLimits::default(),
             jobs: vec![id],

@@ -53,6 +53,7 @@ pub(in crate::workload::jobs) async fn send(
                 slots: POLL_SLOTS,
                 wait_ms: POLL_WAIT_MS,
                 free: None,
+                prefetch: false,
             };
             let mut leases = Vec::new();
             for lease in client.send(request).await?.leases {
