@@ -436,7 +436,7 @@ func TestMiddlewareSeesEveryJobAndNoSuspensionError(t *testing.T) {
 	child := Define(app, "child", echo[int], opts).
 		Schedule(opts.Queue, 2, NewSchedule{Every: 100 * day, Start: time.Now().Add(day)})
 	parent := Define(app, "parent", func(ctx context.Context, number int) (int, error) {
-		if LeaseFromContext(ctx).Job().LastAttempt.Claim == 1 {
+		if LeaseFromContext(ctx).Job().Claim == 1 {
 			return Step(ctx, "limited", func(ctx context.Context) (int, error) {
 				return 0, Snooze(ctx, 0, ReleaseScopeJob)
 			})

@@ -107,7 +107,7 @@ func TestEveryFailureReachesMiddlewareAndLogOnce(t *testing.T) {
 		}},
 		// The step in the second attempt resets the count.
 		"progress": {3, 1, func(ctx context.Context) (any, error) {
-			if LeaseFromContext(ctx).Job().LastAttempt.Claim > 1 {
+			if LeaseFromContext(ctx).Job().Claim > 1 {
 				must(Step(ctx, "step", returning(1)))
 			}
 			return nil, errors.New("progress")
@@ -173,7 +173,7 @@ func TestWaitingAndReleasesAreNotFailures(t *testing.T) {
 	o := observe(t)
 	running := make(chan struct{})
 	job := Define(o.App, "job", func(ctx context.Context, _ any) (any, error) {
-		switch LeaseFromContext(ctx).Job().LastAttempt.Claim {
+		switch LeaseFromContext(ctx).Job().Claim {
 		case 1:
 			return nil, Sleep(ctx, "", 10*time.Millisecond)
 		case 2:

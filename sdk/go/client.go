@@ -99,6 +99,7 @@ type Client struct {
 	config    Config
 	header    http.Header
 	nodes     nodeList
+	leaders   leaderTables
 	budget    hedgeBudget
 	creates   coalescer[createLane, *createCall]
 	longPolls atomic.Int32 // Reads that are waiting on a node.
@@ -228,6 +229,8 @@ type request struct {
 	timeout time.Duration
 	// The state to continue from, if an earlier attempt was part of a batch.
 	retries *retries
+	// Where to send the first attempt. Default: the current node.
+	firstNode *node
 }
 
 func (r *request) limitTo(timeout time.Duration) {

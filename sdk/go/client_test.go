@@ -246,7 +246,7 @@ func TestRequestLimitFollowsTheFastestRecentResponse(t *testing.T) {
 	var limit requestLimit
 	start := time.Now()
 	for _, step := range []struct{ atS, count, elapsedMs, want int }{
-		{0, 15, 30, 2}, {1, 1, 500, 12}, {2, 1, 1, 2}, {29, 16, 30, 2}, {31, 16, 500, 16},
+		{0, 15, 30, 2}, {1, 1, 500, 12}, {2, 1, 9, 2}, {29, 16, 30, 2}, {31, 16, 500, 16},
 	} {
 		now := start.Add(time.Duration(step.atS) * time.Second)
 		for range step.count {

@@ -1,6 +1,7 @@
 package boomerang
 
 import (
+	"runtime"
 	"slices"
 	"sync"
 	"time"
@@ -14,8 +15,10 @@ const (
 	// Requests in flight per lane. Later items wait and share the next request.
 	laneRequestsMin = 2
 	laneRequestsMax = 16
-	// One request may be in flight for each such part of the fastest response time.
-	timePerRequest = 2500 * time.Microsecond
+	// This much of the fastest response time may be a nearby node's work.
+	workTime = 6 * time.Millisecond
+	// One request may be in flight for each such part of the rest.
+	timePerRequest = 2 * time.Millisecond
 	// How long the fastest response time is remembered.
 	fastestTTL = 30 * time.Second
 	// The fastest of fewer responses says little.
@@ -56,7 +59,7 @@ func (l *requestLimit) record(elapsed time.Duration, now time.Time) {
 	}
 	l.fastest = min(l.fastest, elapsed)
 	if l.responses++; l.responses >= responsesMin {
-		l.requests = int(l.fastest / timePerRequest)
+		l.requests = int((l.fastest - workTime) / timePerRequest)
 	}
 }
 
@@ -101,6 +104,8 @@ func (c *coalescer[K, T]) drain(key K, l *lane[T]) {
 // take removes the next batch. If there is none, or too many senders, it retires the calling sender
 // and returns nil.
 func (c *coalescer[K, T]) take(key K, l *lane[T]) []T {
+	// Let the callers that are about to add items run, or the first one would be sent alone.
+	runtime.Gosched()
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if len(l.pending) == 0 || l.senders > c.limit.value() {

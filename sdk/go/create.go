@@ -94,7 +94,8 @@ type newItem struct {
 	lane                createLane
 	body                []byte
 	key, idempotencyKey string
-	index               int // Position in the input of CreateTasks or CreateJobs.
+	placement           string // The idempotency key as sent, unless another key selects the shard.
+	index               int    // Position in the input of CreateTasks or CreateJobs.
 }
 
 func (i *newItem) size() int { return len(i.body) }
@@ -111,6 +112,9 @@ func (t NewTask) encode() (newItem, error) {
 		// The key only has to outlive this call's retries, and takes disk space on each replica.
 		t.IdempotencyKey, t.IdempotencyTTL = randomKey(), cmp.Or(t.IdempotencyTTL, time.Hour)
 	}
+	if t.Key == "" {
+		item.placement = t.IdempotencyKey
+	}
 	var err error
 	item.body, err = t.MarshalJSON()
 	return item, err
@@ -121,6 +125,9 @@ func (j NewJob) encode() (newItem, error) {
 	item := newItem{lane: lane, key: j.Key, idempotencyKey: j.IdempotencyKey}
 	if j.IdempotencyKey == "" {
 		j.IdempotencyKey = randomKey()
+	}
+	if j.Key == "" && j.ConcurrencyKey == "" {
+		item.placement = j.IdempotencyKey
 	}
 	var err error
 	item.body, err = j.MarshalJSON()
@@ -134,6 +141,8 @@ type createCall struct {
 	taken atomic.Bool
 	// Sends the item in its own request, with retries.
 	sendAlone func(outcomeUnknown bool)
+	// Makes the caller back off, and then join another batch.
+	backOff func(err error, batch *retries)
 	// Completes the call with the item's result in a batch.
 	succeed func(json.RawMessage)
 }
@@ -156,37 +165,67 @@ func create[T any](ctx context.Context, c *Client, input creatable) (*T, error) 
 	if item.size() > coalescedBytesMax {
 		return fetch[T](ctx, c, r)
 	}
+	item.lane.traceparent = c.traceparent(ctx)
+	for {
+		result, mayRetry := coalesce[T](ctx, c, item, r)
+		if !mayRetry {
+			return result.Created, result.Err
+		}
+		if err := r.retries.pause(ctx, result.Err); err != nil {
+			return nil, err
+		}
+		// A batch could outlast the call's deadline.
+		if time.Until(r.retries.deadline) < c.config.Timeout/2 {
+			return fetch[T](ctx, c, r)
+		}
+	}
+}
+
+// coalesce sends the item together with those of concurrent calls. r is its own request.
+func coalesce[T any](
+	ctx context.Context,
+	c *Client,
+	item newItem,
+	r request,
+) (_ Result[T], mayRetry bool) {
 	done := make(chan Result[T], 1)
+	rejected := make(chan error, 1)
 	call := &createCall{newItem: item}
 	var alone atomic.Bool
 	call.sendAlone = func(outcomeUnknown bool) {
 		alone.Store(true)
-		r.retries.outcomeUnknown = outcomeUnknown
+		r.retries.outcomeUnknown = r.retries.outcomeUnknown || outcomeUnknown
 		created, err := fetch[T](ctx, c, r)
 		done <- Result[T]{created, err}
 	}
 	call.succeed = func(data json.RawMessage) { done <- decodeResult[T](data) }
-	call.lane.traceparent = c.traceparent(ctx)
+	call.backOff = func(err error, batch *retries) {
+		r.retries.node = batch.node
+		r.retries.outcomeUnknown = r.retries.outcomeUnknown || batch.outcomeUnknown
+		rejected <- err
+	}
 	c.creates.add(call.lane, call)
 	select {
 	case result := <-done:
-		return result.Created, result.Err
+		return result, false
+	case err := <-rejected:
+		return Result[T]{Err: err}, true
 	case <-ctx.Done():
 	}
 	switch {
 	case !call.taken.Swap(true):
 		// The item was not sent, and now never will be.
-		return nil, ctx.Err()
+		return Result[T]{Err: r.retries.final(ctx.Err())}, false
 	case alone.Load():
 		// The request ends with ctx, and its error tells whether it may have been executed.
-		result := <-done
-		return result.Created, result.Err
+		return <-done, false
 	}
-	return nil, maybeDone(ctx.Err())
+	return Result[T]{Err: maybeDone(ctx.Err())}, false
 }
 
 // sendCreates sends one batch, once. It resends each item that fails in a request of its own, which
-// gives the item the same retries and the same error as a lone call.
+// gives the item the same retries and the same error as a lone call. Those requests would worsen
+// an overload, so items that are rejected as overloaded join a later batch instead.
 func (c *Client) sendCreates(lane createLane, calls []*createCall) {
 	var batch []*createCall
 	var items []*newItem
@@ -224,7 +263,9 @@ func (c *Client) sendCreates(lane createLane, calls []*createCall) {
 		if err == nil {
 			itemErr = resultError(results[i])
 		}
-		if itemErr != nil {
+		if errors.Is(itemErr, ErrOverloaded) {
+			call.backOff(itemErr, r.retries)
+		} else if itemErr != nil {
 			go call.sendAlone(r.retries.outcomeUnknown || errors.Is(itemErr, ErrMaybeDone))
 		} else {
 			call.succeed(results[i])
@@ -244,6 +285,13 @@ func (c *Client) sendBatch(
 		queue, _ := marshal(lane.queue)
 		body = fmt.Appendf(body, `"queue":%s,`, queue)
 	}
+	if len(c.nodes.all) > 1 {
+		url, isOutdated := c.leaders.route(lane.queue, items[len(items)/2].placement)
+		r.firstNode = c.nodes.findHealthy(url)
+		if isOutdated {
+			body = append(body, `"with_leaders":true,`...)
+		}
+	}
 	body = fmt.Appendf(body, `"%s":[`, lane.resource)
 	for _, item := range items {
 		body = append(append(body, item.body...), ',')
@@ -252,9 +300,15 @@ func (c *Client) sendBatch(
 	r.path = "/v1/" + lane.resource + "/batch"
 	r.resend = idempotent
 	r.body = append(body[:len(body)-1], "]}"...)
-	var response struct{ Results []json.RawMessage }
+	var response struct {
+		Results []json.RawMessage
+		Leaders []slotLeader
+	}
 	if err := c.do(ctx, r, &response); err != nil {
 		return nil, err
+	}
+	if response.Leaders != nil {
+		c.leaders.update(lane.queue, response.Leaders)
 	}
 	if len(response.Results) != len(items) {
 		return nil, maybeDone(fmt.Errorf("the node returned %d results for %d items",

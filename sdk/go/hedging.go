@@ -9,6 +9,7 @@ package boomerang
 // the first one that leaves a silent node, which is a node that has stopped responding.
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"maps"
@@ -159,7 +160,7 @@ func (h *hedgedCall) run() ([]byte, error) {
 	// The buffer lets this goroutine deliver the first attempt before it calls coordinate.
 	h.ended = make(chan *attempt, 1)
 	h.done = make(chan struct{})
-	first := h.addAttempt(h.client.nodes.current.Load())
+	first := h.addAttempt(cmp.Or(h.firstNode, h.client.nodes.current.Load()))
 	if h.client.config.Redirects {
 		first.routing = redirectToLeader
 	}

@@ -108,6 +108,10 @@ type Lease struct {
 	duration, timeout time.Duration
 	started           time.Time
 
+	// For a prefetched job. Worker.mu guards their changes.
+	isUnstarted, hasWaited, holdsSlot   bool
+	mustConfirmStart, mustAnnounceStart bool
+
 	// ctx ends when the job has been reported, and handlerCtx also when the handler must stop.
 	ctx, handlerCtx context.Context
 	close           context.CancelFunc
@@ -151,6 +155,7 @@ func newLease(w *Worker, claim *wireLease, sent time.Time) *Lease {
 		flushed:     make(signal, 1),
 		expires:     sent.Add(time.Duration(claim.ValidForMS) * time.Millisecond),
 	}
+	l.isUnstarted, l.mustConfirmStart = w.config.Prefetch > 0, claim.ConfirmStart
 	l.steps.linger, l.steps.replays = claim.Linger, claim.Replays
 	l.ctx, l.close = context.WithCancel(w.ctx)
 	l.handlerCtx, l.stop = context.WithCancelCause(context.WithValue(l.ctx, leaseKey{}, l))
@@ -310,11 +315,16 @@ func (l *Lease) callHandler(steps []JobStep) (_ Value, err error) {
 // finish reports the attempt's outcome, and removes the lease from the worker.
 func (l *Lease) finish(result Value, err error) {
 	close(l.handled)
+	if l.holdsSlot {
+		l.worker.endPrefetched(l)
+	}
 	outcome, end := "complete", wireAttemptEnd{Token: l.token, Result: result}
 	if err == errStepPending {
 		outcome, end.Linger = "suspend", l.steps.report()
 	} else if err != nil {
-		err = l.explain(err)
+		if err != errUnstarted {
+			err = l.explain(err)
+		}
 		end.Error = truncate(err.Error(), errorBytesMax)
 		failure := asFailure(err)
 		end.Delay = failure.delay
@@ -434,6 +444,16 @@ func (l *Lease) stopIfDue() time.Duration {
 }
 
 func (l *Lease) heartbeatLoop() {
+	if l.mustAnnounceStart {
+		select {
+		case <-l.handled:
+			// The report makes the announcement unnecessary.
+		case <-time.After(min(announceStart-quickJob, l.Remaining()/3)):
+			if !l.heartbeatWithRetries() {
+				return
+			}
+		}
+	}
 	for {
 		// A third of the remaining lease, with a minimum so that heartbeats cannot spin.
 		interval := min(l.worker.config.HeartbeatInterval, max(l.Remaining()/3, l.duration/20))
@@ -449,14 +469,18 @@ func (l *Lease) heartbeatLoop() {
 			case <-l.handled:
 			}
 		}
-		for failures := 1; ; failures++ {
-			err := l.heartbeat()
-			if err == nil {
-				break
-			}
-			if errors.Is(err, ErrStaleLease) || !l.backOff(failures) {
-				return
-			}
+		if !l.heartbeatWithRetries() {
+			return
+		}
+	}
+}
+
+// heartbeatWithRetries returns false if the lease has ended.
+func (l *Lease) heartbeatWithRetries() bool {
+	for failures := 1; ; failures++ {
+		err := l.heartbeat()
+		if err == nil || errors.Is(err, ErrStaleLease) || !l.backOff(failures) {
+			return err == nil
 		}
 	}
 }

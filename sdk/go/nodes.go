@@ -13,6 +13,9 @@ import (
 // How long calls avoid a silent node, which is one that has stopped responding.
 const avoidSilent = 10 * time.Second
 
+// How long batches avoid a leader that has failed. It may be reachable only for other nodes.
+const avoidFailed = time.Minute
+
 type node struct {
 	url string
 	// Nodes share one client, until a node's connections have to be replaced.
@@ -20,6 +23,7 @@ type node struct {
 
 	// Guarded by nodeList.mu.
 	respondedAt time.Time
+	failedAt    time.Time     // When the node was last found to be down.
 	silentAt    time.Time     // When the node was last found to be silent.
 	foundSilent chan struct{} // Closed when silentAt changes. Created on demand.
 }
@@ -71,6 +75,18 @@ func (l *nodeList) find(location string) *node {
 	return nil
 }
 
+// findHealthy returns the configured node with this URL, or nil if it has failed recently.
+func (l *nodeList) findHealthy(url string) *node {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	for _, n := range l.all {
+		if n.url == url && min(time.Since(n.failedAt), time.Since(n.silentAt)) > avoidFailed {
+			return n
+		}
+	}
+	return nil
+}
+
 // next returns the node after previous. It avoids the excluded nodes, and then silent ones.
 func (l *nodeList) next(previous *node, excluded ...*node) *node {
 	l.mu.Lock()
@@ -96,6 +112,9 @@ func (l *nodeList) failOver(failed *node, err error) {
 	case !isNodeDown(err):
 		l.current.CompareAndSwap(failed, l.next(failed))
 	case len(l.all) > 1:
+		l.mu.Lock()
+		failed.failedAt = time.Now()
+		l.mu.Unlock()
 		// Even a silent node is a better choice.
 		l.current.CompareAndSwap(failed, l.next(failed, failed))
 	default:

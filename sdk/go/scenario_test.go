@@ -597,7 +597,7 @@ func (s *scenario) act(ctx context.Context, job *Job, lease *Lease) (result any,
 			}
 			return strings.Repeat(value.(string), action.Times)
 		}
-		if action.Claim != 0 && action.Claim != job.LastAttempt.Claim {
+		if action.Claim != 0 && action.Claim != job.Claim {
 			continue
 		}
 		if action.Message != "" {
@@ -674,7 +674,7 @@ type stepAction struct {
 func (s *scenario) runSteps(ctx context.Context, actions []stepAction) ([]any, error) {
 	values := []any{}
 	for _, action := range actions {
-		if action.Claim != 0 && action.Claim != LeaseFromContext(ctx).Job().LastAttempt.Claim {
+		if action.Claim != 0 && action.Claim != LeaseFromContext(ctx).Job().Claim {
 			continue
 		}
 		value, err := s.runStep(ctx, action)
@@ -703,7 +703,7 @@ func (s *scenario) runStep(ctx context.Context, action stepAction) (any, error) 
 		return value, err
 	case action.Outlast != "":
 		value, err := Step(ctx, action.Outlast, func(ctx context.Context) (string, error) {
-			if LeaseFromContext(ctx).Job().LastAttempt.Claim == 1 {
+			if LeaseFromContext(ctx).Job().Claim == 1 {
 				<-ctx.Done()
 				if action.Fails {
 					return "", errors.New("aborted")

@@ -59,6 +59,9 @@ type WorkerConfig struct {
 	Queues []string
 	// Maximum number of handlers that run at once. Default: 1.
 	Concurrency int
+	// How many more jobs to claim, so that the next can start without waiting for the server. It
+	// helps with jobs of a few milliseconds. A job that cannot start within a second is released.
+	Prefetch int
 	// A unique worker ID. Default: HOST-PID-RANDOM.
 	ID string
 	// The total resources available to jobs, and the worker's labels.
@@ -101,6 +104,7 @@ type Worker struct {
 	leases map[*Lease]struct{}
 	// The capacity that neither a job nor a claim in flight has taken.
 	free           capacity
+	prefetched     prefetchQueue
 	loadMeter      loadMeter
 	claimsInFlight int
 	sweepScheduled bool
@@ -142,10 +146,10 @@ func newWorker(client *Client, config WorkerConfig, handlers map[string]Handler)
 	if len(handlers) == 0 {
 		return nil, errors.New("boomerang: Handlers is empty: add at least one handler")
 	}
-	if config.Concurrency < 0 ||
+	if min(config.Concurrency, config.Prefetch) < 0 ||
 		min(config.HeartbeatInterval, config.PollWait, config.ShutdownGrace) < 0 {
 		return nil, errors.New(
-			"boomerang: Concurrency, HeartbeatInterval, PollWait and ShutdownGrace " +
+			"boomerang: Concurrency, Prefetch, HeartbeatInterval, PollWait and ShutdownGrace " +
 				"must not be negative",
 		)
 	}
@@ -276,6 +280,7 @@ func (w *Worker) update(change func()) {
 	defer w.mu.Unlock()
 	change()
 	if w.stopping {
+		w.startPrefetched()
 		w.wakeRun.notify()
 	} else if w.free.slots > 0 {
 		w.wakePoller.notify()
@@ -364,7 +369,9 @@ func (w *Worker) heartbeat() error {
 	w.mu.Lock()
 	registered := w.registered
 	for lease := range w.leases {
-		load.Jobs = append(load.Jobs, lease.jobID)
+		if !lease.isUnstarted {
+			load.Jobs = append(load.Jobs, lease.jobID)
+		}
 		load.CPUMillis += lease.needs.cpuMillis
 		load.MemoryBytes += lease.needs.memoryBytes
 	}
@@ -491,11 +498,16 @@ func (w *Worker) reserve(finished []*report) *wireWorkerPoll {
 	for _, report := range finished {
 		w.free.add(report.lease.needs, +1)
 	}
-	if w.stopping || !w.registered || w.free.slots <= 0 {
+	// A full worker prefetches only with its reports, and leaves new jobs to idle workers.
+	slots := w.free.slots
+	if slots > 0 || len(finished) > 0 {
+		slots += w.prefetched.extraSlots
+	}
+	if w.stopping || !w.registered || slots <= 0 {
 		return nil
 	}
 	taken := capacity{
-		min(w.free.slots, slotsMax),
+		min(slots, slotsMax),
 		max(w.free.cpuMillis, 0),
 		max(w.free.memoryBytes, 0),
 	}
@@ -509,7 +521,12 @@ func (w *Worker) reserve(finished []*report) *wireWorkerPoll {
 		MemoryBytes: taken.memoryBytes,
 		Labels:      w.config.Capacity.Labels,
 	}
-	return &wireWorkerPoll{Queues: w.config.Queues, Slots: taken.slots, Free: free}
+	return &wireWorkerPoll{
+		Queues:   w.config.Queues,
+		Slots:    taken.slots,
+		Free:     free,
+		Prefetch: w.config.Prefetch > 0,
+	}
 }
 
 // startJobs ends the reservation of a claim, and starts the jobs that the claim returned.
@@ -524,29 +541,42 @@ func (w *Worker) startJobs(claim *wireWorkerPoll, claimed []wireLease, sent time
 			if w.stopping {
 				lease.stop(ErrShutdown)
 			}
-			go lease.run(claimed[i].Steps)
+			if lease.isUnstarted {
+				releaseAt := lease.started.Add(min(prefetchWaitMax, lease.Remaining()/2))
+				job := prefetchedJob{lease, claimed[i].Steps, releaseAt}
+				w.prefetched.waiting = append(w.prefetched.waiting, job)
+			} else {
+				go lease.run(claimed[i].Steps)
+			}
 		}
-		if len(claimed) > 0 && !w.sweepScheduled {
-			w.sweepScheduled = true
-			time.AfterFunc(quickJob, w.sweep)
+		w.startPrefetched()
+		if len(claimed) > 0 {
+			w.scheduleSweep()
 		}
 	})
 }
 
-// sweep starts the heartbeats of the jobs that did not finish quickly.
+// The caller holds w.mu.
+func (w *Worker) scheduleSweep() {
+	if !w.sweepScheduled {
+		w.sweepScheduled = true
+		time.AfterFunc(quickJob, w.sweep)
+	}
+}
+
+// sweep starts the heartbeats of the jobs that did not finish quickly, and releases the prefetched
+// jobs that have waited too long.
 func (w *Worker) sweep() {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.sweepScheduled = false
+	w.startPrefetched()
 	for lease := range w.leases {
-		if time.Since(lease.started) >= quickJob {
+		if !lease.isUnstarted && time.Since(lease.started) >= quickJob {
 			lease.maintain()
 		} else {
-			w.sweepScheduled = true
+			w.scheduleSweep()
 		}
-	}
-	if w.sweepScheduled {
-		time.AfterFunc(quickJob, w.sweep)
 	}
 }
 

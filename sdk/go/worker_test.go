@@ -211,3 +211,76 @@ func TestJobWithUnknownHandlerIsReleased(t *testing.T) {
 	equal(t, attempt.State, JobAttemptStateReleased)
 	equal(t, attempt.Error, "this worker has no handler 'new'")
 }
+
+// startPrefetching runs 20 quick jobs, one that lasts until release is closed, and 20 quick ones.
+func startPrefetching(
+	t *testing.T,
+	client *Client,
+	release <-chan struct{},
+) (ids []string, stop func() error) {
+	jobs := make([]NewJob, 41)
+	jobs[20].Name = "slow"
+	var running atomic.Int32
+	var handled sync.Map
+	slowStarted := make(chan struct{})
+	handler := func(_ context.Context, job *Job, _ *Lease) (any, error) {
+		defer running.Add(-1)
+		if _, isRepeat := handled.LoadOrStore(job.ID, true); running.Add(1) > 1 || isRepeat {
+			t.Errorf("job %s has run twice, or beside another", job.ID)
+		}
+		if job.Name == "slow" {
+			close(slowStarted)
+			<-release
+		}
+		return nil, nil
+	}
+	ids, stop = startWorker(t, client, WorkerConfig{Prefetch: 8}, handler, jobs...)
+	<-slowStarted
+	return ids, stop
+}
+
+func awaitRelease(t *testing.T, client *Client, id string) {
+	for deadline := time.Now().Add(testTimeout); ; time.Sleep(10 * time.Millisecond) {
+		attempt := must(client.GetJob(t.Context(), id)).LastAttempt
+		if attempt != nil && attempt.State == JobAttemptStateReleased {
+			return
+		}
+		if time.Now().After(deadline) {
+			t.Fatalf("the job was not released: %+v", attempt)
+		}
+	}
+}
+
+func TestPrefetchedJobBehindSlowOneIsReleasedAndLosesNoAttempt(t *testing.T) {
+	var heartbeats sync.Map
+	record := func(r *http.Request, send func() (*http.Response, error)) (*http.Response, error) {
+		if path.Base(r.URL.Path) == "heartbeat" {
+			heartbeats.Store(path.Base(path.Dir(r.URL.Path)), true)
+		}
+		return send()
+	}
+	hasHeartbeat := func(id string) bool { _, ok := heartbeats.Load(id); return ok }
+	client := newClient(t, Config{HTTPClient: intercept(record)})
+	release := make(chan struct{})
+	ids, _ := startPrefetching(t, client, release)
+	awaitRelease(t, client, ids[21])
+	equal(t, []bool{hasHeartbeat(ids[20]), hasHeartbeat(ids[21])}, []bool{true, false})
+	close(release)
+	for _, id := range ids {
+		job := must(client.WaitForJob(t.Context(), id))
+		equal(t, []any{job.State, job.Attempt}, []any{JobStateSucceeded, 1})
+	}
+	// On its second claim, the job had to confirm its start.
+	equal(t, hasHeartbeat(ids[21]), true)
+}
+
+func TestStoppingWorkerStartsNoPrefetchedJob(t *testing.T) {
+	client := newClient(t, Config{})
+	release := make(chan struct{})
+	ids, stop := startPrefetching(t, client, release)
+	time.AfterFunc(300*time.Millisecond, func() { close(release) })
+	check(stop())
+	job := must(client.GetJob(t.Context(), ids[21]))
+	counts := must(client.GetQueue(t.Context(), job.Queue)).Counts
+	equal(t, []int64{int64(job.Attempt), counts.Succeeded, counts.Running}, []int64{1, 21, 0})
+}

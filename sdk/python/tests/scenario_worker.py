@@ -35,7 +35,7 @@ Action = dict[str, Any]
 
 
 def outlast(ctx: Context | AsyncContext, action: Action) -> Any:
-    if ctx.job.last_attempt and ctx.job.last_attempt.claim == 1:
+    if ctx.job.claim == 1:
         while not ctx.stopped:
             time.sleep(0.01)
         if action.get("fails"):
@@ -48,12 +48,7 @@ def one() -> int:
 
 
 def current_actions(job: Job, actions: list[Action]) -> list[Action]:
-    assert job.last_attempt
-    return [
-        action
-        for action in actions
-        if action.get("claim", job.last_attempt.claim) == job.last_attempt.claim
-    ]
+    return [action for action in actions if action.get("claim", job.claim) == job.claim]
 
 
 class ScenarioWorker:

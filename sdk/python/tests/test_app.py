@@ -298,8 +298,7 @@ def test_suspension_passes_except_and_finally(dev: DevNode, queue: str) -> None:
 
     @app.job(queue=queue)
     def careful(ctx: Context, _: None) -> None:
-        assert ctx.job.last_attempt
-        claim = ctx.job.last_attempt.claim
+        claim = ctx.job.claim
         try:
             with suppress(Exception):
                 if claim == 1:

@@ -90,7 +90,7 @@ def patient(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_request_limit_follows_the_fastest_recent_response() -> None:
     limit = _coalescer_async._RequestLimit()
-    steps = [(0, 15, 0.031, 2), (1, 1, 0.5, 12), (2, 1, 0.001, 2), (29, 16, 0.031, 2)]
+    steps = [(0, 15, 0.031, 2), (1, 1, 0.5, 12), (2, 1, 0.009, 2), (29, 16, 0.031, 2)]
     for now, count, elapsed, expected in [*steps, (31, 16, 0.5, 16)]:
         for _ in range(count):
             limit.record(elapsed, now)
@@ -354,3 +354,20 @@ def test_forked_child_does_not_join_its_parents_batch(busy_node: str) -> None:
         child.join(TIMEOUT)
         released.set()
         assert child.exitcode == 0
+
+
+def test_batch_goes_to_its_leader_until_that_fails() -> None:
+    hosts: list[str] = []
+    leaders = [{"url": "http://b", "slots": 1}, {"url": "http://other", "slots": 1}, {"slots": 1}]
+
+    def respond(request: httpx.Request) -> httpx.Response:
+        hosts.append(request.url.host)
+        if hosts == ["a", "b", "a", "a", "b"]:
+            raise MaybeDone("lost")
+        created = {"id": "j", "state": "queued", "duplicate": False, "replaced": False}
+        return httpx.Response(200, json={"results": [created], "leaders": leaders})
+
+    client = mocked(Boomerang(["http://a", "http://b"]), respond)
+    for slot in (0, 3, 4, 5, 6, 6):
+        client.create_jobs([{"idempotency_key": f"~{slot}~k"}])
+    assert "".join(hosts) == "abaabaa"

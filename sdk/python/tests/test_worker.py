@@ -191,3 +191,33 @@ def test_job_with_unknown_handler_is_released(
         "released",
         "this worker has no handler 'new'",
     )
+
+
+def test_prefetched_jobs_behind_slow_one_are_released_and_lose_no_attempt(harness: Harness) -> None:
+    jobs = harness.work([0] * 20 + [2.5] + [0] * 20, prefetch=8)
+    assert harness.running_max == 1 and {job.attempt for job in jobs} == {1}
+    slow, behind = jobs[20:22]
+    assert behind.last_attempt and behind.last_attempt.claim == 2
+    heartbeats = [
+        item for body in harness.bodies("jobs") for item in (body or {}).get("requests", [])
+    ]
+    assert slow.id in {item["job_id"] for item in heartbeats}, "its start was not announced"
+    # It sends none while it waits, and must confirm its start on its second claim.
+    tokens = [item["token"] for item in heartbeats if item["job_id"] == behind.id]
+    assert set(tokens) == {behind.last_attempt.token}
+
+
+def test_stopping_worker_releases_prefetched_jobs(busy_node: str) -> None:
+    queue = str(uuid.uuid4())
+    with Boomerang(busy_node, **ADMIN) as client:
+        client.create_jobs([{"payload": number, "queue": queue} for number in range(40)])
+
+        def handle(job: Job, _: object) -> None:
+            if job.payload == 20:
+                worker.stop()
+
+        worker = Worker(client, {"": handle}, queues=queue, prefetch=8, poll_wait="100ms")
+        worker.run()
+        counts = client.get_queue(queue).counts
+        assert (counts.succeeded, counts.running, counts.pending) == (21, 0, 19)
+        assert {job.attempt for job in client.list_jobs({"queue": queue})} == {1}

@@ -1,8 +1,10 @@
 /** With two requests in flight, the client prepares one batch while the server stores the other. */
 const IN_FLIGHT_MIN = 2;
 const IN_FLIGHT_MAX = 16;
-/** One request may be in flight for each such part of the fastest response time. */
-const MS_PER_REQUEST = 2.5;
+/** This much of the fastest response time may be a nearby node's work. */
+const WORK_MS = 6;
+/** One request may be in flight for each such part of the rest. */
+const MS_PER_REQUEST = 2;
 /** How long the fastest response time is remembered. */
 const FASTEST_TTL_MS = 30_000;
 /** The fastest of fewer responses says little. */
@@ -36,7 +38,7 @@ export class RequestLimit {
     }
     this.#fastestMs = Math.min(this.#fastestMs, elapsedMs);
     if (++this.#responses < RESPONSES_MIN) return;
-    const requests = Math.floor(this.#fastestMs / MS_PER_REQUEST);
+    const requests = Math.floor((this.#fastestMs - WORK_MS) / MS_PER_REQUEST);
     this.value = Math.min(Math.max(requests, IN_FLIGHT_MIN), IN_FLIGHT_MAX);
   }
 }

@@ -6,6 +6,7 @@ import { BoomerangError } from "./errors.js";
 import { EventReader, IDLE_TIMEOUT_MS, RECONNECT_DELAY_MS } from "./events.js";
 import * as known from "./fields.js";
 import { HedgeBudget, HedgedCall, type Hedging, type NodeAttempt } from "./hedging.js";
+import { Leaders } from "./leaders.js";
 import type {
   BulkChange,
   Cancelled,
@@ -330,6 +331,7 @@ export class Boomerang {
       );
     this.#transport = builtIn ?? new FetchTransport(options.fetch);
     this.#creator = new Creator({
+      leaders: new Leaders(this.#nodes),
       post: (path, request) => this.#send("POST", path, request),
       retries: (startedAt) => this.#newRetries(this.#redirects, startedAt),
       backOff: (error, retries, signal) => this.#backOff(error, retries, signal),

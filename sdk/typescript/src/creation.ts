@@ -8,6 +8,7 @@ import {
   errorFromProblem,
   isRetryable,
 } from "./errors.js";
+import type { Leaders } from "./leaders.js";
 import type { Created, NewJob, NewTask } from "./models.js";
 import type { components } from "./openapi.js";
 import { type RequestOptions, toWire, withIdempotencyKey } from "./requests.js";
@@ -22,13 +23,15 @@ const BATCH_ITEMS_MAX = 1_000;
 
 /**
  * An encoded task or job. It always has an idempotency key, so that retries are safe. Items can
- * share a request only if they differ in nothing but `json`.
+ * share a request only if they differ in nothing but `json` and `placement`.
  */
 export interface NewItem {
   collection: "tasks" | "jobs";
   queue: string | undefined;
   traceparent: string | undefined;
   json: string;
+  /** The idempotency key, unless another key selects the item's shard. */
+  placement: unknown;
 }
 
 export function encodeTask(task: NewTask, traceparent: string | undefined): NewItem {
@@ -39,7 +42,14 @@ export function encodeTask(task: NewTask, traceparent: string | undefined): NewI
     // every node.
     wire["idempotency_ttl"] = "1h";
   }
-  return { collection: "tasks", queue: undefined, traceparent, json: JSON.stringify(wire) };
+  const placement = !task.key && wire["idempotency_key"];
+  return {
+    collection: "tasks",
+    queue: undefined,
+    traceparent,
+    json: JSON.stringify(wire),
+    placement,
+  };
 }
 
 export function encodeJob(job: NewJob, traceparent: string | undefined): NewItem {
@@ -51,6 +61,7 @@ export function encodeJob(job: NewJob, traceparent: string | undefined): NewItem
     queue: job.queue,
     traceparent: job.traceparent || traceparent,
     json: JSON.stringify(wire),
+    placement: !job.key && !job.concurrencyKey && wire["idempotency_key"],
   };
 }
 
@@ -63,6 +74,7 @@ function groupOf({ collection, queue = "default", traceparent }: NewItem): strin
 
 /** What `Creator` needs from the client. */
 export interface Sender {
+  leaders: Leaders;
   post<T>(path: string, request: RequestOptions): Promise<T>;
   /** Starts the retry state of an idempotent call that began at this `performance.now()` value. */
   retries(startedAt: number): RetryState;
@@ -190,7 +202,7 @@ export class Creator {
     const attempts = this.sender.retries(newestStart);
     let results: Result[];
     try {
-      results = await this.#postBatch(calls[0]!.item, calls, {
+      results = await this.#postBatch(calls[calls.length >> 1]!.item, calls, {
         retries: attempts,
         singleAttemptTimeout: Infinity,
       });
@@ -232,7 +244,7 @@ export class Creator {
   async #createBatch(batch: NewItem[], signal: AbortSignal | undefined): Promise<Result[]> {
     let attempts!: RetryState;
     const send = (items: NewItem[]) =>
-      this.#postBatch(batch[0]!, items, {
+      this.#postBatch(items[items.length >> 1]!, items, {
         signal,
         retries: (attempts = this.sender.retries(performance.now())),
       });
@@ -267,14 +279,17 @@ export class Creator {
     }
   }
 
-  /** Sends `items`, which are in the same group as the first argument, in one batch request. */
+  /** Sends `items` in one request. The first argument is one of them, and selects the node. */
   async #postBatch(
-    { collection, queue, traceparent }: NewItem,
+    { collection, queue, traceparent, placement }: NewItem,
     items: { json: string }[],
     options: RequestOptions,
   ): Promise<Result[]> {
     const queueField = queue === undefined ? "" : `"queue":${JSON.stringify(queue)},`;
-    const body = `{${queueField}"${collection}":${jsonArray(items)}}`;
+    const slot = /^~(\d+)~/.exec(String(placement))?.[1];
+    const { node, update } = slot ? this.sender.leaders.route(collection + queueField, +slot) : {};
+    const fields = update ? `${queueField}"with_leaders":true,` : queueField;
+    const body = `{${fields}"${collection}":${jsonArray(items)}}`;
     // The items can belong to shards with different leaders, so a redirect would not help.
     const request = {
       ...options,
@@ -282,6 +297,7 @@ export class Creator {
       traceparent: traceparent ?? null,
       idempotent: true,
       redirects: false,
+      firstNode: node,
     };
     const response = await this.sender.post<Wire["TaskBatchResult" | "JobBatchResult"]>(
       `/v1/${collection}/batch`,
@@ -289,6 +305,7 @@ export class Creator {
     );
     if (response?.results?.length !== items.length)
       throw new MaybeDone("the response does not have a result for each item of the batch");
+    update?.(response.leaders ?? []);
     return response.results.map((result) =>
       "problem" in result ? errorFromProblem(result.problem) : parseCreated(result),
     );

@@ -80,7 +80,7 @@ export class HedgedCall<T> {
     this.request.signal?.throwIfAborted();
     this.request.signal?.addEventListener("abort", this);
     if (this.request.wait) this.hedging.longPolls.add(this);
-    this.#start(this.hedging.nodes.current);
+    this.#start(this.request.firstNode ?? this.hedging.nodes.current);
   }
 
   /** Hedges at once if the call is waiting for a node that was found silent. */

@@ -33,6 +33,8 @@ const FLUSH_TIMEOUT_MS = 5_000;
 const PROGRESS_INTERVAL_MS = 500;
 /** Without a delay, this worker would claim the job again immediately. */
 const UNKNOWN_HANDLER_DELAY = "5s";
+/** A prefetched job that runs this long sends the heartbeat that announces its start. */
+const ANNOUNCE_START_MS = 100;
 /** The expiry time of a lease that the server has rejected as stale. */
 const STALE = -Infinity;
 
@@ -124,7 +126,10 @@ export class ActiveLease implements Lease {
   readonly replays: boolean;
   readonly #context: WorkerContext;
   readonly #durationMs: number;
-  readonly #timeoutAt: number;
+  readonly #mustConfirmStart: boolean;
+  /** Whether the job was prefetched and has not started. A heartbeat would announce its start. */
+  #isUnstarted: boolean;
+  #timeoutAt = Infinity;
   /** Set once the lease is supervised. */
   #monitor: Monitor | undefined;
   #log: LogBuffer | undefined;
@@ -147,7 +152,13 @@ export class ActiveLease implements Lease {
   #closed = false;
 
   /** @param sentAt When the request that claimed the job was sent. */
-  constructor(context: WorkerContext, claim: Wire["Lease"], sentAt: number, now: number) {
+  constructor(
+    context: WorkerContext,
+    claim: Wire["Lease"],
+    sentAt: number,
+    now: number,
+    private readonly isPrefetched = false,
+  ) {
     this.job = parseJob(claim.job);
     this.token = claim.token;
     this.steps = claim.steps?.map(parseJobStep) ?? [];
@@ -158,7 +169,9 @@ export class ActiveLease implements Lease {
     if (parsedLease.text !== this.job.lease)
       parsedLease = { text: this.job.lease, ms: toMillis(this.job.lease) };
     this.#durationMs = parsedLease.ms;
-    this.#timeoutAt = now + (this.job.timeout ? toMillis(this.job.timeout) : Infinity);
+    this.#mustConfirmStart = claim.confirm_start ?? false;
+    this.#isUnstarted = isPrefetched;
+    if (!isPrefetched) this.#startTimeout(now);
     this.#heartbeatAt = this.#nextHeartbeatAt(now);
   }
 
@@ -178,7 +191,8 @@ export class ActiveLease implements Lease {
 
   /** The time by which the worker must call `supervise`. Infinite once it has been called. */
   get superviseAt(): number {
-    return this.#monitor ? Infinity : Math.min(this.#heartbeatAt, this.#timeoutAt, this.#lostAt);
+    if (this.#monitor || this.#isUnstarted) return Infinity;
+    return Math.min(this.#heartbeatAt, this.#timeoutAt, this.#lostAt);
   }
 
   // These are arrow functions so that a handler can destructure its lease.
@@ -287,7 +301,17 @@ export class ActiveLease implements Lease {
     // The worker does not know when during the poll the lease was granted, so it counts the lease
     // from when the poll was sent. After a long poll, little of the lease may be left. In that
     // case, extend it before starting the handler.
-    if (this.remainingMs < this.#durationMs / 2) {
+    const isShort = this.remainingMs < this.#durationMs / 2;
+    if (this.#isUnstarted) {
+      const isConfirmed = (isShort || this.#mustConfirmStart) && (await this.#confirmStart());
+      if (this.stopped || this.#closed) return this.releaseUnstarted();
+      const now = performance.now();
+      this.#isUnstarted = false;
+      this.#startTimeout(now);
+      this.#heartbeatAt = this.#nextHeartbeatAt(now);
+      if (!isConfirmed) this.#heartbeatAt = Math.min(this.#heartbeatAt, now + ANNOUNCE_START_MS);
+      if (this.#monitor) this.#startLoops(this.#monitor);
+    } else if (isShort) {
       this.#monitor = new Monitor();
       await this.#heartbeat();
       this.#heartbeatAt = this.#nextHeartbeatAt(performance.now());
@@ -301,6 +325,8 @@ export class ActiveLease implements Lease {
       if (report.outcome === "fail") this.#failure = { error };
     }
     this.#finished = true;
+    // The report makes the announcement of the start unnecessary.
+    if (this.isPrefetched) this.#heartbeatAt = this.#nextHeartbeatAt(performance.now());
     if (this.#monitor) {
       this.#monitor.notifyAll();
       const flushDeadline = performance.now() + Math.min(FLUSH_TIMEOUT_MS, this.remainingMs / 2);
@@ -310,6 +336,27 @@ export class ActiveLease implements Lease {
       );
     }
     if (!this.#closed) this.#queueReport(report);
+  }
+
+  /** Returns a prefetched job to its queue. */
+  releaseUnstarted(): void {
+    const fields = { error: "the job was prefetched, but not started" };
+    if (!this.#closed) this.#queueReport({ outcome: "release", fields });
+  }
+
+  /** Sends heartbeats until one succeeds, or the job must not start. */
+  async #confirmStart(): Promise<boolean> {
+    for (let failures = 1; !this.stopped && !this.#closed; failures++) {
+      const hasResponse = await this.#heartbeat();
+      this.#stopIfDue(performance.now());
+      if (hasResponse) return true;
+      await this.#backOff(failures);
+    }
+    return false;
+  }
+
+  #startTimeout(now: number): void {
+    if (this.job.timeout) this.#timeoutAt = now + toMillis(this.job.timeout);
   }
 
   /** If the server finds the report invalid, reports a failure instead, once, and returns true. */
@@ -405,6 +452,7 @@ export class ActiveLease implements Lease {
   }
 
   #startLoops(monitor: Monitor): void {
+    if (this.#isUnstarted) return;
     void this.#heartbeatLoop(monitor);
     void this.#deadlineLoop(monitor);
   }
@@ -440,6 +488,7 @@ export class ActiveLease implements Lease {
         () => this.#closed || this.#finished,
         Math.min(this.#heartbeatAt, now + PROGRESS_INTERVAL_MS),
       );
+      if (!this.#progress && performance.now() < this.#heartbeatAt) continue;
       for (let failures = 1; !this.#closed && !(await this.#heartbeat()); failures++)
         await this.#backOff(failures);
       this.#heartbeatAt = this.#nextHeartbeatAt(performance.now());

@@ -1,5 +1,7 @@
 /** How long calls avoid a silent node: one that has stopped responding. See hedging.ts. */
 const AVOID_SILENT_MS = 10_000;
+/** How long batches avoid a leader that has failed. It may be reachable only for other nodes. */
+const AVOID_FAILED_MS = 60_000;
 /** With a single address, how many new connections are tried before a failure is believed. */
 export const RECONNECTS_MAX = 2;
 
@@ -10,6 +12,8 @@ export interface Node {
   respondedAt: number;
   /** When the node was last found to be silent. */
   silentAt: number;
+  /** When the node was last found to be down. */
+  failedAt: number;
 }
 
 /** The configured nodes. Calls start at the current node, until it fails or loses to a hedge. */
@@ -35,6 +39,7 @@ export class NodeList {
       url: url.replace(/\/+$/, ""),
       respondedAt: -Infinity,
       silentAt: -Infinity,
+      failedAt: -Infinity,
     }));
     this.current = this.#nodes[0]!;
   }
@@ -46,6 +51,13 @@ export class NodeList {
   /** Returns the configured node that a redirect's `location` points to, unless it is silent. */
   find(location: string): Node | undefined {
     return this.#nodes.find((node) => location.startsWith(`${node.url}/v1/`) && !isSilent(node));
+  }
+
+  findHealthy(url: string): Node | undefined {
+    const since = performance.now() - AVOID_FAILED_MS;
+    return this.#nodes.find(
+      (node) => node.url === url && Math.max(node.failedAt, node.silentAt) < since,
+    );
   }
 
   /** Returns the node after `previous`. It avoids the `excluded` nodes, and then silent ones. */
@@ -61,6 +73,7 @@ export class NodeList {
    * `isDown`, and not just busy, even a silent node is a better choice.
    */
   failOver(node: Node, isDown: boolean): void {
+    if (isDown) node.failedAt = performance.now();
     if (node === this.current) this.current = this.next(node, isDown ? [node] : []);
     // The only address may be a load balancer, where a new connection can reach another node.
     if (isDown && this.length === 1) this.closeIdleConnections(node.url);

@@ -1,5 +1,6 @@
 import { randomKey, toBase64 } from "./bytes.js";
 import { type BoomerangError, errorFromProblem, errorFromStatus } from "./errors.js";
+import type { Node } from "./nodes.js";
 import type { RetryState } from "./retries.js";
 import { type Duration, durationToWire } from "./times.js";
 import { type HttpResponse, errorFromFetch } from "./transport.js";
@@ -68,6 +69,8 @@ export interface RequestOptions {
    */
   singleAttemptTimeout?: number;
   claim?: Claim;
+  /** Where to send the first attempt. Default: the current node. */
+  firstNode?: Node;
   /** Whether a successful response shows that later calls should go to another node. */
   failOverIf?: (body: unknown) => boolean;
 }

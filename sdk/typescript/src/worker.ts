@@ -2,7 +2,8 @@
 //
 // Each of the `concurrency` slots is free, occupied by a lease, or reserved by a claim in flight.
 // The request that reports a finished job also claims its replacement, so the worker polls only
-// when the queues could not fill every slot.
+// when the queues could not fill every slot. With `prefetch`, it claims more jobs than it has
+// slots, and a `PrefetchQueue` starts them.
 import { Batcher, jsonArray } from "./batcher.js";
 import { randomKey, utf8Length, webCrypto } from "./bytes.js";
 import { type Boomerang, NODES, SEND } from "./client.js";
@@ -33,6 +34,7 @@ import type { Node } from "./nodes.js";
 import type { components } from "./openapi.js";
 import { checkOptions } from "./options.js";
 import { platform } from "./platform.js";
+import { PrefetchQueue } from "./prefetch.js";
 import { type RequestOptions, pathTo, toWire } from "./requests.js";
 import { backoff } from "./retries.js";
 import { type Duration, toMillis } from "./times.js";
@@ -80,6 +82,12 @@ export interface WorkerOptions {
   queues?: string | readonly string[];
   /** Maximum number of jobs that run concurrently. Default: 1. */
   concurrency?: number;
+  /**
+   * How many more jobs to claim, so that the next can start without waiting for the server. It
+   * helps with jobs of a few milliseconds. One that cannot start within a second is released.
+   * Default: 0.
+   */
+  prefetch?: number;
   /** A unique worker ID. Default: `HOST-PID-RANDOM`, or `js-RANDOM` outside Node.js. */
   id?: string;
   /** Total resources available to the worker's jobs, and the worker's labels. */
@@ -113,6 +121,7 @@ export interface WorkerOptions {
 export const WORKER_OPTIONS = {
   queues: true,
   concurrency: true,
+  prefetch: true,
   id: true,
   capacity: known.Resources,
   loadMax: true,
@@ -130,6 +139,7 @@ export class Worker {
   readonly #context: WorkerContext;
   readonly #queues: string[];
   readonly #concurrency: number;
+  readonly #prefetched: PrefetchQueue | undefined;
   readonly #capacity: Resources;
   readonly #loadMeter: LoadMeter;
   readonly #pollWait: number;
@@ -167,6 +177,7 @@ export class Worker {
     const {
       queues = "default",
       concurrency: slots = 1,
+      prefetch = 0,
       capacity = {},
       loadMax = 90,
       version,
@@ -188,6 +199,8 @@ export class Worker {
     };
     this.#queues = [queues].flat();
     this.#concurrency = slots;
+    if (prefetch)
+      this.#prefetched = new PrefetchQueue(slots, prefetch, (lease) => this.#run(lease));
     this.#capacity = capacity;
     this.#pollWait = toMillis(options.pollWait ?? "1s", "pollWait");
     this.#loadMeter = new LoadMeter(
@@ -209,6 +222,8 @@ export class Worker {
     this.#registration = { ...profile, heartbeatInterval: `${Math.ceil(heartbeatInterval)}ms` };
     if (!(slots >= 1 && this.#pollWait > 0))
       throw new RangeError("concurrency must be at least 1, and pollWait must be greater than 0");
+    if (!(Number.isInteger(prefetch) && prefetch >= 0))
+      throw new RangeError("prefetch must be a whole number, and not negative");
     if (!(loadMax >= 1 && loadMax <= 100))
       throw new RangeError("loadMax must be a percentage from 1 to 100");
   }
@@ -280,6 +295,7 @@ export class Worker {
   #stopAt(graceDeadline: number): void {
     this.#graceDeadline = Math.min(this.#graceDeadline, graceDeadline);
     this.#stopping = true;
+    this.#prefetched?.releaseDue(Infinity);
     this.#monitor.notifyAll();
   }
 
@@ -346,7 +362,7 @@ export class Worker {
 
   /** Waits for jobs. A busy worker gets its jobs from `#report` instead, and has no free slots. */
   async #poll(): Promise<void> {
-    const isReady = () => this.#stopping || this.#claimableSlots(0) > 0;
+    const isReady = () => this.#stopping || this.#mayPoll;
     // A report request can take the slots before this function resumes.
     while (!isReady()) await this.#monitor.until(isReady);
     if (this.#stopping) return;
@@ -468,18 +484,20 @@ export class Worker {
     this.#notifyWaiters();
   }
 
+  /** A full worker prefetches only with its reports, and leaves new jobs to idle workers. */
+  get #mayPoll(): boolean {
+    const hasFreeSlot = this.#leases.size + this.#reservedSlots < this.#concurrency;
+    return hasFreeSlot && this.#claimableSlots(0) > 0;
+  }
+
   /** Returns how many jobs a request may claim if it also reports `finished` jobs. */
   #claimableSlots(finished: number): number {
     if (this.#stopping || !this.#registered) return 0;
     // Concurrent claims would offer the same free CPU and memory twice.
     if (this.#claimsInFlight && (this.#capacity.cpuMillis || this.#capacity.memoryBytes)) return 0;
-    return Math.max(
-      0,
-      Math.min(
-        this.#concurrency - this.#leases.size - this.#reservedSlots + finished,
-        JOBS_PER_REQUEST,
-      ),
-    );
+    const slots = this.#concurrency + (this.#prefetched?.extraSlots ?? 0);
+    const free = slots - this.#leases.size - this.#reservedSlots + finished;
+    return Math.max(0, Math.min(free, JOBS_PER_REQUEST));
   }
 
   /** Builds a claim. The resources of the `finished` leases count as free. */
@@ -492,6 +510,7 @@ export class Worker {
     return {
       queues: this.#queues,
       slots,
+      ...(this.#prefetched && { prefetch: true }),
       free: {
         cpu_millis: free("cpuMillis"),
         memory_bytes: free("memoryBytes"),
@@ -503,20 +522,26 @@ export class Worker {
   #startJobs(claims: Wire["Lease"][], sentAt: number): void {
     const now = performance.now();
     for (const claim of claims) {
-      const lease = new ActiveLease(this.#context, claim, sentAt, now);
+      const lease = new ActiveLease(this.#context, claim, sentAt, now, !!this.#prefetched);
       if (this.#ended) {
         this.#abandon(lease);
         continue;
       }
       this.#leases.add(lease);
       if (this.#stopping) lease.stop("shutdown");
-      lease.run().catch((error: unknown) => {
-        this.#remove(lease);
-        this.#notifyWaiters();
-        lease.warn("could not run the job", error);
-      });
-      this.#supervisionAlarm.setBy(lease.superviseAt);
+      if (this.#prefetched && !this.#stopping) this.#prefetched.add(lease, now);
+      else void this.#run(lease);
     }
+  }
+
+  #run(lease: ActiveLease): Promise<void> {
+    const ended = lease.run().catch((error: unknown) => {
+      this.#remove(lease);
+      this.#notifyWaiters();
+      lease.warn("could not run the job", error);
+    });
+    this.#supervisionAlarm.setBy(lease.superviseAt);
+    return ended;
   }
 
   /** Starts the heartbeats of the leases that need them now, and sets the alarm for the next. */
@@ -550,7 +575,7 @@ export class Worker {
 
   /** Wakes the poll loop and the shutdown sequence, if they can proceed. */
   #notifyWaiters(): void {
-    if (this.#stopping || this.#claimableSlots(0)) this.#monitor.notifyAll();
+    if (this.#stopping || this.#mayPoll) this.#monitor.notifyAll();
   }
 
   #send<T>(method: string, pathSuffix: string, body?: object): Promise<T> {

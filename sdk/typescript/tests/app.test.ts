@@ -356,8 +356,8 @@ test("a failing attempt lets its steps finish, and an unawaited step can fail it
       "slow",
       () => new Promise((resolve) => setTimeout(resolve, 20, ++executions)),
     );
-    const failing = step("failing", () => assert(job.lastAttempt!.claim > 2, "declined"));
-    return job.lastAttempt!.claim === 1 ? Promise.all([slow, failing]) : slow;
+    const failing = step("failing", () => assert(job.claim > 2, "declined"));
+    return job.claim === 1 ? Promise.all([slow, failing]) : slow;
   });
   await assert.rejects(job.result(), /declined/);
   assert.equal(executions, 1);
@@ -455,9 +455,7 @@ test("middleware wraps jobs, children and schedules; a suspension is no error", 
       return execution;
     },
   });
-  app.job(child, (context, n) =>
-    context.job.lastAttempt!.claim === 1 ? context.snooze("1m") : n + 1,
-  );
+  app.job(child, (context, n) => (context.job.claim === 1 ? context.snooze("1m") : n + 1));
   app.job(parent, ({ call }, n) => call(child, n));
   app.schedule(queue, parent, 1, { every: "1h", count: 1, labels: { a: "1" } });
   await start({ concurrency: 1 });

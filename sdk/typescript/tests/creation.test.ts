@@ -77,7 +77,7 @@ test("calls share a request if they have the same type, queue and trace", async 
       headers["traceparent"],
     ]),
     [
-      ["/v1/jobs/batch", undefined, 2, undefined],
+      ["/v1/jobs/batch", "default", 2, undefined],
       ["/v1/jobs/batch", "a", 2, undefined],
       ["/v1/jobs", "a", undefined, traceparent],
       ["/v1/tasks/batch", undefined, 2, undefined],
@@ -111,7 +111,7 @@ test("the limit on requests follows the fastest recent response", () => {
   for (const [atS, count, elapsedMs, expected] of [
     [0, 15, 30, 2],
     [1, 1, 500, 12],
-    [2, 1, 1, 2],
+    [2, 1, 9, 2],
     [29, 16, 30, 2],
     [31, 16, 500, 16],
   ] as const) {
@@ -295,4 +295,20 @@ test("createJobs accepts several queues, and keeps the input's order and indexes
   );
   jobs[3]!.delay = "soon";
   await assert.rejects(boomerang.createJobs(jobs), { field: "jobs[3].delay" });
+});
+
+test("a batch goes to its leader, unless that is not configured or has failed", async () => {
+  const leaders = [{ url: "http://b", slots: 1 }, { url: "http://other", slots: 1 }, { slots: 1 }];
+  let hosts = "";
+  const client = new Boomerang({
+    url: ["http://a", "http://b"],
+    fetch: async (url) => {
+      hosts += new URL(String(url)).host;
+      if (hosts === "abaab") throw new TypeError("the connection was reset");
+      return Response.json({ results: [created(1)], leaders });
+    },
+  });
+  for (const slot of [0, 3, 4, 5, 6, 6])
+    await client.createJobs([{ idempotencyKey: `~${slot}~k` }]);
+  assert.equal(hosts, "abaabaa");
 });

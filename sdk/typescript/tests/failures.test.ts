@@ -183,7 +183,7 @@ test("a cancelled attempt is not a failure, and a drained worker says so", async
 
 test("a failure is logged even if the server rejects its report", async (t) => {
   const { entries, create } = await observe(t, async ({ job, token }) => {
-    if (job.lastAttempt!.claim > 1) return;
+    if (job.claim > 1) return;
     await node.client.suspendJob(job.id, token);
     decline();
   });

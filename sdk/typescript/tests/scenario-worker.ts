@@ -57,7 +57,7 @@ export class ScenarioWorker {
     app.job(stepsJob, async (context, actions) => {
       const values: unknown[] = [];
       for (const action of actions) {
-        if (!action.claim || action.claim === context.job.lastAttempt?.claim)
+        if (!action.claim || action.claim === context.job.claim)
           values.push((await this.#takeStep(context, action)) ?? null);
       }
       return values;
@@ -123,7 +123,7 @@ export class ScenarioWorker {
   ): Promise<unknown> {
     if (action.outlast) {
       const outlast = async () => {
-        if (job.lastAttempt?.claim !== 1) return action.outlast;
+        if (job.claim !== 1) return action.outlast;
         if (!signal.aborted)
           await new Promise((resolve) => signal.addEventListener("abort", resolve));
         if (action.fails) throw new Error("aborted");
@@ -162,7 +162,7 @@ export class ScenarioWorker {
     let result: unknown;
     try {
       for (const action of job.payload) {
-        if (action.claim && action.claim !== job.lastAttempt?.claim) continue;
+        if (action.claim && action.claim !== job.claim) continue;
         const value = (name: string) =>
           action.times ? action[name].repeat(action.times) : action[name];
         this.#record(action.message);

@@ -280,3 +280,73 @@ test("a busy worker runs each job once, within its concurrency", async (t) => {
   );
   assert.equal(activeMax, 40);
 });
+
+/** Runs one quick job, after which the worker prefetches. Returns the request that does so. */
+async function startPrefetching(t: TestContext) {
+  const started = startWorker(t, { prefetch: 3 });
+  const { server, running, finish, grant } = started;
+  await grant(leaseOn("first"));
+  finish("first");
+  let request = await server.next();
+  acknowledge(request);
+  request = await server.next();
+  assert.equal(request.body.prefetch, true);
+  running.clear();
+  const heartbeats = () =>
+    started.seen.flatMap(({ path }) => /jobs\/(\w+)\/heartbeat/.exec(path)?.[1] ?? []);
+  return { ...started, poll: request, heartbeats };
+}
+
+test("prefetched jobs wait without heartbeats, and are released after a second", async (t) => {
+  const { running, seen, poll, heartbeats } = await startPrefetching(t);
+  poll.respond({ leases: [leaseOn("slow"), leaseOn("behind")] });
+  const release = () => seen.find(({ body }) => body?.reports?.[0].outcome === "release");
+  await eventually(release);
+  assert.deepEqual([reportedIds(release()!), release()!.body.claim], [["behind"], undefined]);
+  assert.deepEqual([[...running.keys()], heartbeats()], [["slow"], ["slow"]]);
+});
+
+test("a stopping worker releases its prefetched jobs at once", async (t) => {
+  const { worker, running, seen, poll } = await startPrefetching(t);
+  poll.respond({ leases: [leaseOn("slow"), leaseOn("behind")] });
+  await eventually(() => running.size);
+  worker.stop("1h");
+  await nextTurn();
+  assert.ok(seen.some(({ body }) => body?.reports?.[0].outcome === "release"));
+});
+
+test("a prefetched job that must confirm its start is released if it is cancelled", async (t) => {
+  const { server, running, seen, poll } = await startPrefetching(t);
+  const handle = server.handle;
+  server.handle = (request) =>
+    request.path === "/v1/jobs/a/heartbeat"
+      ? (request.respond({ valid_for_ms: 3_600_000, cancel: true }), true)
+      : handle(request);
+  poll.respond({ leases: [{ ...leaseOn("a"), confirm_start: true }] });
+  await eventually(() => seen.some(({ body }) => body?.reports?.[0].outcome === "release"));
+  assert.equal(running.size, 0);
+});
+
+test("a worker with prefetch runs each job once, one at a time", async () => {
+  const node = await startNode();
+  try {
+    const client = new Boomerang({ url: node.url, ...ADMIN });
+    // Every other job has only one attempt, and so must confirm its start.
+    const jobs = [...Array(60).keys()].map((n) => ({
+      payload: n,
+      retry: { attempts: 1 + (n % 2) },
+    }));
+    await client.createJobs(jobs);
+    const payloads: unknown[] = [];
+    const handler = async (job: Job) => {
+      await nextTurn();
+      if (payloads.push(job.payload) === jobs.length) worker.stop();
+    };
+    const worker = new Worker(client, { "": handler }, { prefetch: 8, logger: () => {} });
+    await worker.run();
+    assert.equal(new Set(payloads).size, jobs.length);
+    assert.equal((await client.getQueue("default")).counts.succeeded, jobs.length);
+  } finally {
+    await node.stop();
+  }
+});

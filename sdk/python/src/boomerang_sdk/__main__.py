@@ -49,6 +49,12 @@ def parse_arguments() -> dict[str, Any]:
         help="run M jobs at once in each process, on threads or asyncio tasks (default: 1)",
     )
     command.add_argument(
+        "--prefetch",
+        type=count,
+        metavar="N",
+        help="claim N more jobs than can run, which speeds up short jobs (default: none)",
+    )
+    command.add_argument(
         "--reload",
         action="store_true",
         help="for development: restart gracefully when a Python file changes",

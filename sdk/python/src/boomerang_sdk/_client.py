@@ -28,13 +28,14 @@ from ._concurrency import Runtime
 from ._credentials import RenewableKey
 from ._events import Events
 from ._http import Connection, Http, Traffic
+from ._leaders import slot_of
 from ._output import LogChunk
 from ._protocol import Response, decode_field, format_headers
 from ._requests import check_options, is_key, resource_path
 from ._retries import LONG_POLL_SECONDS_MIN, RETRYABLE, Attempts, Claim, Nodes, changes_state
 from ._times import Duration, Instant, duration_to_wire, parse_timestamp, to_seconds
 from .builder import Workflow
-from .errors import BoomerangError, InvalidRequest
+from .errors import BoomerangError, InvalidRequest, Overloaded
 from .models import (
     BulkChange,
     Cancelled,
@@ -1028,11 +1029,15 @@ class Boomerang:
         # The calls of a parent process or of another event loop make no progress here.
         if coalescer is None or coalescer.runtime != Runtime.current():
             coalescer = self._coalescer = Coalescer()
-        outcome = coalescer.submit(self, group, body, attempts)
+        outcome = coalescer.submit(self, group, item, body, attempts)
         # The outcome is a result, an error, or `None` if the item needs a request of its own.
         while not isinstance(outcome, dict):
             if outcome:
                 time.sleep(attempts.retry_delay(outcome))
+            # A request for each item would worsen an overload.
+            if isinstance(outcome, Overloaded) and not attempts.outcome_unknown:
+                outcome = coalescer.submit(self, group, item, body, attempts)
+                continue
             try:
                 return send_alone(self, group, body, attempts)
             except BoomerangError as error:
@@ -1043,24 +1048,29 @@ class Boomerang:
         self, kind: str, items: Iterable[Mapping[str, Any]]
     ) -> list[Union[Created, BoomerangError]]:
         results: dict[int, Union[Created, BoomerangError]] = {}
+        items = list(items)
         for queue, positions, batch in _requests.batches(items):
+            slot = slot_of(items[positions[len(positions) // 2]])
             try:
-                results.update(zip(positions, self._create_batch(kind, queue, batch)))
+                results.update(zip(positions, self._create_batch(kind, queue, batch, slot)))
             except InvalidRequest as error:
                 raise _requests.map_batch_index(error, positions) from None
         return [results[position] for position in range(len(results))]
 
     def _create_batch(
-        self, kind: str, queue: Optional[str], batch: list[bytes]
+        self, kind: str, queue: Optional[str], batch: list[bytes], slot: Optional[int]
     ) -> list[Union[Created, BoomerangError]]:
         def send(items: list[bytes]) -> list[Union[Created, BoomerangError]]:
             # Never ask for a redirect: the items can belong to shards with different leaders.
             target = self._target(f"/v1/{kind}/batch")
-            body = _requests.batch_body(kind, queue, items)
             request_attempts = self._attempts(idempotent=True)
+            outdated = request_attempts.route_batch(kind, queue, slot)
+            body = _requests.batch_body(kind, queue, items, outdated is not None)
             response = self._retry(
                 request_attempts, "POST", target, body, _tracing.request_headers()
             )
+            if outdated:
+                outdated.leaders = response.get("leaders", ())
             sent = map(_requests.batch_result, response["results"])
             return [
                 request_attempts.reconcile(result) if isinstance(result, BoomerangError) else result

@@ -1,18 +1,19 @@
 """Combines concurrent `create_task` and `create_job` calls, and steps, into batch requests.
 
 A call joins the open batch of its group. The call that opened the batch sends it as soon as the
-group has a free request slot, so a lone call does not wait. Only a call's first attempt is
-coalesced. It retries on its own, and therefore never holds up other calls.
+group has a free request slot, so a lone call does not wait. A call retries on its own, and so
+never holds up other calls. Only after `Overloaded` does it join another batch.
 """
 
 from __future__ import annotations
 
 import copy
 from time import monotonic
-from typing import TYPE_CHECKING, Any, NamedTuple, Optional
+from typing import TYPE_CHECKING, Any, Mapping, NamedTuple, Optional
 
 from . import _requests
 from ._concurrency import AsyncMonitor, AsyncPromise, AsyncRuntime
+from ._leaders import slot_of
 from ._retries import Attempts
 from .errors import (
     BoomerangError,
@@ -29,8 +30,10 @@ if TYPE_CHECKING:
 
 _IN_FLIGHT_MIN = 2
 _IN_FLIGHT_MAX = 16
-# One request may be in flight for each such part of the fastest response time.
-_SECONDS_PER_REQUEST = 0.0025
+# This much of the fastest response time may be a nearby node's work.
+_WORK_SECONDS = 0.006
+# One request may be in flight for each such part of the rest.
+_SECONDS_PER_REQUEST = 0.002
 # Seconds for which the fastest response time is remembered.
 _FASTEST_TTL = 30
 # The fastest of fewer responses says little.
@@ -54,6 +57,7 @@ class Group(NamedTuple):
 
 
 class _Call(NamedTuple):
+    item: Mapping[str, Any]
     body: bytes
     attempts: Attempts
     outcome: AsyncPromise
@@ -90,22 +94,29 @@ class _RequestLimit:
         self._fastest = min(self._fastest, elapsed)
         self._responses += 1
         if self._responses >= _RESPONSES_MIN:
-            requests = int(self._fastest / _SECONDS_PER_REQUEST)
+            requests = int((self._fastest - _WORK_SECONDS) / _SECONDS_PER_REQUEST)
             self.value = min(max(requests, _IN_FLIGHT_MIN), _IN_FLIGHT_MAX)
 
 
 async def _send_batch(
-    client: AsyncBoomerang, group: Group, items: list[bytes], attempts: Attempts
+    client: AsyncBoomerang,
+    group: Group,
+    items: list[bytes],
+    attempts: Attempts,
+    slot: Optional[int] = None,
 ) -> list[Any]:
     path, field = (
         ("/v1/jobs/steps", "requests")
         if group.kind == "steps"
         else (f"/v1/{group.kind}/batch", group.kind)
     )
-    body = _requests.batch_body(field, group.queue, items)
+    outdated = attempts.route_batch(group.kind, group.queue, slot)
+    body = _requests.batch_body(field, group.queue, items, outdated is not None)
     response = await client._attempt(
         attempts, "POST", client._target(path), body, dict(group.headers), redirects=False
     )
+    if outdated:
+        outdated.leaders = response.get("leaders", ())
     results = [
         error_from_problem(item["problem"]) if "problem" in item else item
         for item in response["results"]
@@ -138,9 +149,14 @@ class AsyncCoalescer:
         self._is_sequential = False
 
     async def submit(
-        self, client: AsyncBoomerang, group: Group, body: bytes, attempts: Attempts
+        self,
+        client: AsyncBoomerang,
+        group: Group,
+        item: Mapping[str, Any],
+        body: bytes,
+        attempts: Attempts,
     ) -> Any:
-        """Makes the first attempt to create an item.
+        """Makes one attempt to create an item.
 
         Returns the node's result, or the attempt's error, or `None` if nothing was stored and the
         caller must send the item in a request of its own.
@@ -157,7 +173,7 @@ class AsyncCoalescer:
                 return error
             finally:
                 self._release_slot(group)
-        call = _Call(body, attempts, AsyncPromise())
+        call = _Call(item, body, attempts, AsyncPromise())
         with self._state.lock:
             batch = self._open.get(group)
             if batch and (len(batch.calls) == _CALLS_MAX or batch.bytes + len(body) > _BYTES_MAX):
@@ -209,7 +225,9 @@ class AsyncCoalescer:
         try:
             if len(calls) == 1:
                 return [await send_alone(client, group, calls[0].body, attempts)]
-            results = await _send_batch(client, group, [call.body for call in calls], attempts)
+            slot = slot_of(calls[len(calls) // 2].item)
+            bodies = [call.body for call in calls]
+            results = await _send_batch(client, group, bodies, attempts, slot)
             # A partition's leader rejects all of its jobs because of one invalid job.
             return [None if isinstance(result, InvalidRequest) else result for result in results]
         except BoomerangError as error:

@@ -91,6 +91,7 @@ class WorkerOptions(TypedDict, total=False):
 
     queues: Union[str, Sequence[str]]
     concurrency: int
+    prefetch: int
     id: str
     capacity: Resources
     load_max: int

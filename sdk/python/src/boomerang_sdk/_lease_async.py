@@ -26,6 +26,8 @@ _FLUSH_TIMEOUT = 5.0
 _UNKNOWN_HANDLER_DELAY = "5s"
 # Seconds after a stop at which a handler that is still running is reported as stuck.
 _STUCK_AFTER = 5.0
+# Seconds after which a prefetched job that still runs sends the heartbeat that announces its start.
+_ANNOUNCE_START_AFTER = 0.1
 # The expiry time of a lease that the cluster has rejected as stale.
 _STALE = -math.inf
 
@@ -41,6 +43,7 @@ class AsyncLease:
         heartbeat_interval: float,
         schedule: Callable[[AsyncLease], None] = lambda _: None,
         upload_log: Callable[[AsyncLease], None] = lambda _: None,
+        is_prefetched: bool = False,
     ) -> None:
         # The callbacks take the worker's lock, so they must not be called under the lease's.
         self.job = Job.of(claim["job"])
@@ -55,9 +58,12 @@ class AsyncLease:
         self._duration = self.job.lease.total_seconds()
         self._heartbeat_interval = heartbeat_interval
         self._expires_at = poll_sent_at + claim["valid_for_ms"] / 1_000
-        self._timeout_at = (
-            monotonic() + self.job.timeout.total_seconds() if self.job.timeout else math.inf
-        )
+        self._timeout_at = math.inf
+        # A prefetched job sends no heartbeat while it waits, because that would announce its start.
+        self._is_waiting = is_prefetched
+        self._is_announced = not is_prefetched
+        if not is_prefetched:
+            self._start_timeout()
         self._state = AsyncMonitor()
         self._log = _output.LogBuffer()
         self._progress: dict[str, Any] = {}
@@ -182,11 +188,20 @@ class AsyncLease:
         """
         # The lease is counted from when the poll was sent, so after a long poll little of the lease
         # may be left. In that case, extend it before starting the handler.
-        if self._seconds_left < self._duration / 2:
+        is_short = self._seconds_left < self._duration / 2
+        if self._is_waiting:
+            if not await self._start_prefetched(
+                is_short or self._claim.get("confirm_start", False)
+            ):
+                return self._unstarted_report
+        elif is_short:
             self._heartbeat_ready = self._heartbeat_due = 0.0
             self._schedule(self)
             await self._state.until(lambda: self._heartbeat_due or not self._is_held)
         report = await self._run_handler(handlers)
+        if not self._is_announced:
+            # The report makes the announcement unnecessary.
+            self._plan_heartbeat()
         if self._log.pending_bytes or self._progress:
             self._schedule(self)
             await self._state.until(
@@ -201,6 +216,35 @@ class AsyncLease:
             **fields,
             "log_tail": self._log.tail.decode(errors="ignore"),
         }
+
+    def _start_timeout(self) -> None:
+        if self.job.timeout:
+            self._timeout_at = monotonic() + self.job.timeout.total_seconds()
+
+    @property
+    def _unstarted_report(self) -> _output.Report:
+        return "release", {"token": self.token, "error": "the job was prefetched, but not started"}
+
+    async def _start_prefetched(self, must_confirm: bool) -> bool:
+        """Returns false if the job must not start.
+
+        must_confirm: first wait until a heartbeat has announced the start.
+        """
+        if self.stopped:
+            return False
+        announce_at = 0.0 if must_confirm else monotonic() + _ANNOUNCE_START_AFTER
+        self._heartbeat_ready = self._heartbeat_due = min(self._heartbeat_due, announce_at)
+        self._is_waiting = False
+        if must_confirm:
+            self._schedule(self)
+            give_up_at = max(self._expires_at, monotonic() + self._request_timeout)
+            await self._state.until(lambda: self._is_announced or self.stopped, give_up_at)
+            if self.stopped or not self._is_announced:
+                self._is_waiting = True
+                return False
+        self._start_timeout()
+        self._schedule(self)
+        return True
 
     async def _run_handler(self, handlers: Mapping[str, Callable[..., Any]]) -> _output.Report:
         name = self.job.handler or ""
@@ -229,6 +273,8 @@ class AsyncLease:
         """
         action, fields = report
         error, self._error = self._error, None
+        if self._is_waiting:
+            return
         if isinstance(result, StaleLease):
             # The lease has expired, which uses up the attempt whatever its outcome was.
             action = "fail"
@@ -304,6 +350,7 @@ class AsyncLease:
                 self._lose()
             elif not isinstance(result, Exception) and self._is_held:
                 self._heartbeat_failures = 0
+                self._is_announced = True
                 self._expires_at = max(self._expires_at, sent_at + result["valid_for_ms"] / 1_000)
                 if self._progress is progress:
                     self._progress = {}

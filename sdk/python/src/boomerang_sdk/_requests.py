@@ -196,10 +196,13 @@ def queue_of(item: Mapping[str, Any]) -> Optional[str]:
     return queue if isinstance(queue, str) else None
 
 
-def batch_body(kind: str, queue: Optional[str], items: Sequence[bytes]) -> bytes:
+def batch_body(
+    kind: str, queue: Optional[str], items: Sequence[bytes], with_leaders: bool = False
+) -> bytes:
     """kind: the name of the list, such as `tasks`."""
     queue_field = b"" if queue is None else b'"queue":%b,' % encode(queue)
-    return b'{%b"%b":[%b]}' % (queue_field, kind.encode(), b",".join(items))
+    fields = queue_field + (b'"with_leaders":true,' if with_leaders else b"")
+    return b'{%b"%b":[%b]}' % (fields, kind.encode(), b",".join(items))
 
 
 def encode(body: object) -> bytes:

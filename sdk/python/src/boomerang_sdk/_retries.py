@@ -11,6 +11,7 @@ import time
 from datetime import timedelta
 from typing import Optional, Sequence
 
+from ._leaders import LeaderTable, LeaderTables
 from .errors import NOT_EXECUTED, BoomerangError, MaybeDone, NotLeader, Unreachable
 
 _BACKOFF_BASE = 0.1
@@ -20,6 +21,8 @@ _REDIRECTS_MAX = 3
 _RECONNECTS_MAX = 2
 # How long calls avoid a silent node, which is one that has stopped responding.
 _SILENT_SECONDS = 10.0
+# How long batches avoid a leader that has failed. It may be reachable only for other nodes.
+_FAILED_SECONDS = 60.0
 # The hedge budget also gains one token per second.
 _TOKENS_MAX = 20.0
 _TOKENS_PER_CALL = 0.1
@@ -78,6 +81,8 @@ class Nodes:
         self.reconnect_at = dict.fromkeys(self.urls, -math.inf)
         """Connections that became idle before this time are not reused."""
         self._responded_at = dict.fromkeys(self.urls, -math.inf)
+        self._failed_at = dict.fromkeys(self.urls, -math.inf)
+        self.leaders = LeaderTables()
         self._tokens = _TOKENS_MAX
         self._refilled_at = time.monotonic()
 
@@ -95,6 +100,11 @@ class Nodes:
             None,
         )
 
+    def is_healthy(self, url: str) -> bool:
+        """Whether the address is configured, and has not failed recently."""
+        since = time.monotonic() - _FAILED_SECONDS
+        return url in self.urls and max(self._failed_at[url], self.silent_at[url]) < since
+
     def after(self, url: str, busy: Sequence[str] = ()) -> str:
         """Returns the next address, if possible one that is neither silent nor in `busy`."""
         start = self.urls.index(url) + 1
@@ -108,6 +118,8 @@ class Nodes:
 
         is_down: the node is not just busy, so even a silent one is a better choice.
         """
+        if is_down:
+            self._failed_at[url] = time.monotonic()
         if url == self.url:
             self.url = self.after(url)
             if is_down and self.url == url:
@@ -228,6 +240,18 @@ class Attempts:
         else:
             self._redirects_left -= 1
             self.url = leader
+
+    def route_batch(
+        self, kind: str, queue: Optional[str], slot: Optional[int]
+    ) -> Optional[LeaderTable]:
+        """Sends the next attempt to the slot's leader. Returns a table that it must refresh."""
+        if slot is None or len(self.nodes) == 1:
+            return None
+        table = self.nodes.leaders.get(kind, queue)
+        url = table.url_of(slot)
+        if url and self.nodes.is_healthy(url):
+            self.url = url
+        return table if table.begin_refresh() else None
 
     def record_failure(self, error: BoomerangError) -> float:
         """Switches nodes after a retryable error at `url`. Returns the delay before a retry."""

@@ -87,7 +87,7 @@ class Upkeep:
             self._next_due = -math.inf
 
     def _heartbeat_due(self, lease: Lease) -> float:
-        if lease in self._extending or not lease._is_held:
+        if lease in self._extending or lease._is_waiting or not lease._is_held:
             return math.inf
         if lease._progress and not lease._heartbeat_failures:
             early = 0.0 if lease._finished else self._progress_due.get(lease._heartbeat_group, 0.0)

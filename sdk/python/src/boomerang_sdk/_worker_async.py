@@ -8,6 +8,7 @@ replacement. So the poll loop runs only when the queues could not fill every slo
 
 - `_Lifecycle`: whether the worker is registered, stopping or ended.
 - `_Slots`: the leases, and how many more jobs the worker may claim.
+- `_PrefetchQueue`: with `prefetch`, the claimed jobs that wait for a slot.
 - `_ReportQueue`: the finished jobs whose reports have not been sent.
 - `Upkeep`: one timer for the heartbeats and deadlines of all leases.
 - `LogUploads`: the jobs whose logs have unsent lines.
@@ -20,12 +21,14 @@ a finished job wakes only the loop that has work to do.
 
 from __future__ import annotations
 
+import contextvars
 import math
 import os
 import re
 import secrets
 import socket
 from collections import deque
+from itertools import islice
 from time import monotonic
 from typing import (
     TYPE_CHECKING,
@@ -67,6 +70,8 @@ _REPORT_TIMEOUT = 5.0
 _REPEAT_CLAIM = 30.0
 _REPEAT_CLAIM_WHILE_STOPPING = 5.0
 _REPEAT_CLAIM_DELAY_MAX = 0.5
+# Seconds after which a job that waits for a slot is released, so that another worker can run it.
+_PREFETCH_WAIT_MAX = 1.0
 _FATAL = (Unauthorized, InvalidRequest, Conflict)
 # Seconds to wait, once the shutdown grace period is over, for handlers to stop and for their
 # outcomes to be reported.
@@ -98,6 +103,7 @@ class AsyncWorker:
         *,
         queues: Union[str, Sequence[str]] = "default",
         concurrency: int = 1,
+        prefetch: int = 0,
         id: Optional[str] = None,
         capacity: Resources = {},
         load_max: int = 90,
@@ -110,6 +116,9 @@ class AsyncWorker:
             The worker gets no other jobs.
         queues: 1 to 32 queue names, in order of preference.
         concurrency: maximum number of jobs that run at once.
+        prefetch: how many more jobs to claim, so that the next can start without waiting for the
+            server. It helps with jobs of a few milliseconds. A job that cannot start within a
+            second is released.
         id: a unique worker ID. Default: `HOST-PID-RANDOM`.
         capacity: the total resources available to jobs, and the worker's labels.
         load_max: while the machine's CPU or memory use is above this percentage, the worker claims
@@ -125,6 +134,8 @@ class AsyncWorker:
         self._poll_wait = to_seconds(poll_wait, "poll_wait")
         if concurrency < 1 or self._poll_wait <= 0:
             raise ValueError("concurrency and poll_wait must be greater than 0")
+        if prefetch < 0:
+            raise ValueError("prefetch must not be negative")
         if not 1 <= load_max <= 100:
             raise ValueError("load_max must be a percentage from 1 to 100")
         for handler in handlers.values():
@@ -149,6 +160,11 @@ class AsyncWorker:
         self._lifecycle = _Lifecycle()
         self._slots = _Slots(self._lifecycle, concurrency, ResourceBudget(capacity, load_max))
         self._reports = _ReportQueue(self._lifecycle)
+        self._prefetched = (
+            _PrefetchQueue(self._lifecycle, self._slots, self._reports, prefetch)
+            if prefetch
+            else None
+        )
         self._upkeep = Upkeep(
             client, self._executor, self._lifecycle.new_monitor(), self._slots.leases
         )
@@ -206,6 +222,8 @@ class AsyncWorker:
         )
         poll_task = AsyncBackground(self._repeat, self._poll, lambda: lifecycle.stopping)
         AsyncBackground(self._repeat, self._keep_leases, lambda: lifecycle.ended)
+        if self._prefetched:
+            AsyncBackground(self._repeat, self._prefetched.release_due, lambda: lifecycle.ended)
         for _ in range(_REPORTS_IN_FLIGHT):
             AsyncBackground(self._repeat, self._report, lambda: lifecycle.ended)
 
@@ -278,7 +296,8 @@ class AsyncWorker:
         slots = self._slots.reserve()
         if not slots:
             return None
-        return {"queues": self._queues, "slots": slots, "free": self._slots.free_resources()}
+        claim = {"queues": self._queues, "slots": slots, "free": self._slots.free_resources()}
+        return {**claim, "prefetch": True} if self._prefetched else claim
 
     def _start_jobs(
         self, claim: Optional[Mapping[str, Any]], claimed: list[_wire.Lease], sent_at: float
@@ -289,7 +308,13 @@ class AsyncWorker:
         with self._lifecycle.lock:
             leases = [
                 AsyncLease(
-                    self._client, item, sent_at, self._heartbeat_interval, schedule, upload_log
+                    self._client,
+                    item,
+                    sent_at,
+                    self._heartbeat_interval,
+                    schedule,
+                    upload_log,
+                    bool(self._prefetched),
                 )
                 for item in claimed
             ]
@@ -299,6 +324,8 @@ class AsyncWorker:
                     # This releases the job without running its handler.
                     lease._stop("shutdown")
                 self._upkeep.schedule(lease)
+            if self._prefetched:
+                leases = self._prefetched.add(leases)
         self._dispatch(leases)
 
     def _dispatch(self, leases: list[AsyncLease]) -> None:
@@ -307,11 +334,20 @@ class AsyncWorker:
             self._executor.start(self._run_job, lease)
 
     async def _run_job(self, lease: AsyncLease) -> None:
+        started_at = monotonic()
+        # The next job must not inherit the variables that this handler sets.
+        context = contextvars.copy_context()
         try:
-            self._reports.add(lease, await lease._run_job(self._handlers))
+            report = await lease._run_job(self._handlers)
+            if self._prefetched:
+                self._prefetched.record_duration(monotonic() - started_at)
+            self._reports.add(lease, report)
         except BaseException:
             self._forget(lease)
             raise
+        finally:
+            if self._prefetched:
+                context.run(self._dispatch, self._prefetched.pass_slot_on())
 
     async def _report(self) -> None:
         """Sends one batch of reports, which also claims jobs for the slots that it frees."""
@@ -427,6 +463,8 @@ class _Slots:
 
     def __init__(self, lifecycle: _Lifecycle, count: int, resources: ResourceBudget) -> None:
         self.count = count
+        self.extra_count = 0
+        """How many jobs the worker may prefetch now."""
         self.leases: set[AsyncLease] = set()
         """Every job from its claim until its report is acknowledged."""
         # Jobs whose reports are in flight, and so no longer occupy slots.
@@ -459,7 +497,7 @@ class _Slots:
 
     async def wait_until_claimable(self) -> None:
         """Also returns if the worker is stopping."""
-        await self._became_claimable.until(lambda: self._lifecycle.stopping or self._claimable())
+        await self._became_claimable.until(lambda: self._lifecycle.stopping or self._may_poll())
 
     def remove(self, lease: AsyncLease) -> None:
         with self._lifecycle.lock:
@@ -499,15 +537,86 @@ class _Slots:
         if self._resources.is_limited and self._reserved:
             return 0
         occupied = len(self.leases) - len(self._reporting)
-        return max(0, min(self.count - occupied - self._reserved, _JOBS_PER_REQUEST))
+        count = self.count and self.count + self.extra_count
+        return max(0, min(count - occupied - self._reserved, _JOBS_PER_REQUEST))
+
+    def _may_poll(self) -> bool:
+        """A full worker prefetches only with its reports, and leaves new jobs to idle workers."""
+        taken = len(self.leases) - len(self._reporting) + self._reserved
+        return taken < self.count and self._claimable() > 0
 
     def _running_jobs(self) -> Iterator[Job]:
         return (lease.job for lease in self.leases if lease not in self._reporting)
 
     def _wake(self) -> None:
         self._leases_changed.wake()
-        if self._claimable():
+        if self._may_poll():
             self._became_claimable.wake()
+
+
+class _PrefetchQueue:
+    """Holds claimed jobs until they have a slot. The caller starts the jobs that it returns."""
+
+    def __init__(
+        self, lifecycle: _Lifecycle, slots: _Slots, reports: _ReportQueue, limit: int
+    ) -> None:
+        self._lifecycle = lifecycle
+        self._slots = slots
+        self._reports = reports
+        self._limit = limit
+        self._running = 0
+        # Oldest first, each with the time at which it is released.
+        self._waiting: dict[AsyncLease, float] = {}
+        self._release_at = math.inf
+        self._added = lifecycle.new_monitor()
+
+    def add(self, leases: list[AsyncLease]) -> list[AsyncLease]:
+        """The caller must hold the lock."""
+        for lease in leases:
+            self._waiting[lease] = monotonic() + min(_PREFETCH_WAIT_MAX, lease._seconds_left / 2)
+        startable = self._take()
+        release_at = min(self._waiting.values(), default=math.inf)
+        if release_at < self._release_at or self._lifecycle.stopping:
+            self._release_at = release_at
+            self._added.wake()
+        return startable
+
+    def record_duration(self, seconds: float) -> None:
+        self._slots.extra_count = self._limit if seconds < _PREFETCH_WAIT_MAX else 0
+
+    def pass_slot_on(self) -> list[AsyncLease]:
+        with self._lifecycle.lock:
+            self._running -= 1
+            self._release()
+            return self._take()
+
+    async def release_due(self) -> None:
+        """Waits until jobs have waited too long or the worker stops, and releases them."""
+        lifecycle = self._lifecycle
+        with lifecycle.lock:
+            release_at = self._release_at = min(self._waiting.values(), default=math.inf)
+            await self._added.until(
+                lambda: self._release_at < release_at
+                or lifecycle.ended
+                or (lifecycle.stopping and self._waiting),
+                release_at,
+            )
+            self._release()
+
+    def _take(self) -> list[AsyncLease]:
+        free = 0 if self._lifecycle.stopping else max(0, self._slots.count - self._running)
+        leases = list(islice(self._waiting, free))
+        for lease in leases:
+            del self._waiting[lease]
+        self._running += len(leases)
+        return leases
+
+    def _release(self) -> None:
+        now = math.inf if self._lifecycle.stopping else monotonic()
+        for lease in [lease for lease, release_at in self._waiting.items() if release_at <= now]:
+            del self._waiting[lease]
+            self._slots.extra_count = 0
+            self._reports.add(lease, lease._unstarted_report)
 
 
 class _ReportQueue:

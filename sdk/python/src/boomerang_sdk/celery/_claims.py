@@ -68,7 +68,7 @@ class HeldJob:
         job = lease.job
         # An expired lease increases both numbers. A retry by an operator changes their difference,
         # so it does not get an earlier outcome. Another cluster may use the same ID.
-        self._key = job.id, job.created, job.last_attempt and job.last_attempt.claim - job.attempt
+        self._key = job.id, job.created, job.claim - job.attempt
 
     def set_failure(self, failure: _output.Report) -> bool:
         """Returns false if it is too late for that to become the job's outcome."""

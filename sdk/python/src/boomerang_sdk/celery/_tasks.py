@@ -192,7 +192,7 @@ def _record_failure(request: Any, error: str, stack: str) -> None:
 
 def was_retried(client: Boomerang, job: Job) -> bool:
     """Whether someone has retried a failure record, which asks for its task to run again."""
-    if job.last_attempt and job.last_attempt.claim > 1:
+    if job.claim > 1:
         with suppress(BoomerangError):
             return any(attempt.state == "failed" for attempt in client.list_job_attempts(job.id))
     return False

@@ -331,9 +331,7 @@ class Channel(virtual.Channel):
                 held.settle(COMPLETE)
                 return None
             raw["properties"]["delivery_tag"] = delivery_tag
-            raw["properties"]["delivery_info"]["redelivered"] = bool(
-                job.last_attempt and job.last_attempt.claim > 1
-            )
+            raw["properties"]["delivery_info"]["redelivered"] = job.claim > 1
             message = self.Message(raw, channel=self)
         except Exception:
             # The exception is not logged, because it can contain the whole payload.
