@@ -1,16 +1,20 @@
-// Takes one measurement with Boomerang's TypeScript SDK or BullMQ, and prints it as JSON. Both run
-// the same code, apart from the adapters in `systems`. run.py starts the server and this program.
+// Takes one measurement with Boomerang's TypeScript SDK or a peer, and prints it as JSON. All run the
+// same code, apart from their adapters. run.py starts the server and this program.
 //
-// Usage: node jobs.mjs boomerang|bullmq MODE PORT CONCURRENCY JOBS SECONDS
+// Usage: node jobs.mjs boomerang|bullmq|restate|dbos MODE PORTS CONCURRENCY JOBS SECONDS [PREFETCH]
 //
-// `submit` and `work` end after JOBS jobs or SECONDS, whichever comes first. `latency` runs for
-// SECONDS. `fill` and `fill-delayed` prepare the queue for another mode, and measure nothing.
+// `submit`, `work` and `both` end after JOBS jobs or SECONDS, whichever comes first. `latency` runs
+// for SECONDS, and `steps` for twice as long. `fill` and `fill-delayed` prepare the queue for another
+// mode, and measure nothing.
 import { randomBytes } from "node:crypto";
+import { once } from "node:events";
 import { readFileSync } from "node:fs";
+import { createServer } from "node:http2";
 import { setTimeout as sleep } from "node:timers/promises";
 
-const [systemName, mode, ...numbers] = process.argv.slice(2);
-const [port, concurrency, jobs, seconds] = numbers.map(Number);
+const [systemName, mode, ports, ...numbers] = process.argv.slice(2);
+const [port, adminPort] = ports.split(",").map(Number);
+const [concurrency, jobs, seconds, prefetch = 0] = numbers.map(Number);
 const FILL_BATCH = 500;
 /** Each half of the warm-up, submitting and working, ends at the first of these limits. */
 const WARM_UP_JOBS = Math.ceil(jobs / 10);
@@ -38,7 +42,7 @@ const systems = {
       waiting: async () => (await client.getQueue(queue)).counts.pending,
       completed: async () => (await client.getQueue(queue)).counts.succeeded,
       work(handle) {
-        const worker = new Worker(client, { bench: async (job) => handle(job.payload) }, { queues: queue, concurrency });
+        const worker = new Worker(client, { bench: async (job) => handle(job.payload) }, { queues: queue, concurrency, prefetch });
         worker.run();
         // Awaiting `run` would wait for the worker's long poll to end.
         return () => worker.stop();
@@ -64,13 +68,67 @@ const systems = {
   },
 };
 
+// Each adapter runs jobs by calling `body` with a function that runs a step, and with the payload. It
+// returns a function that submits a job.
+const stepSystems = {
+  async boomerang(body) {
+    const { App, Boomerang, defineJob } = await import("boomerang-sdk");
+    const app = new App(new Boomerang({ url: `http://127.0.0.1:${port}`, client: "admin", password: "bench" }));
+    const job = defineJob("bench");
+    app.job(job, (ctx, payload) => body((name, action) => ctx.step(name, action), payload));
+    app.worker({ concurrency }).run();
+    return (payload) => app.enqueue(job, payload);
+  },
+  async restate(body) {
+    // Restate's SDK needs this, and Node.js 20 lacks it.
+    Promise.withResolvers ??= () => {
+      const parts = {};
+      parts.promise = new Promise((resolve, reject) => Object.assign(parts, { resolve, reject }));
+      return parts;
+    };
+    const restate = await import("@restatedev/restate-sdk");
+    const { connect } = await import("@restatedev/restate-sdk-clients");
+    const service = restate.service({ name: "bench", handlers: { run: (ctx, payload) => body((name, action) => ctx.run(name, action), payload) } });
+    const server = createServer(restate.createEndpointHandler({ services: [service], logger: () => {} })).listen(0, "127.0.0.1");
+    await once(server, "listening");
+    const deployment = { method: "POST", headers: { "content-type": "application/json" }, body: JSON.stringify({ uri: `http://127.0.0.1:${server.address().port}` }) };
+    const ingress = connect({ url: `http://127.0.0.1:${port}` });
+    // Both requests fail until the server has started.
+    for (const deadline = now() + 60_000; ; await sleep(200)) {
+      try {
+        await fetch(`http://127.0.0.1:${adminPort}/deployments`, deployment);
+        await ingress.serviceClient(service).run(payloadOf(0));
+        return (payload) => ingress.serviceSendClient(service).run(payload);
+      } catch (error) {
+        if (now() > deadline) throw error;
+      }
+    }
+  },
+  async dbos(body) {
+    const { DBOS } = await import("@dbos-inc/dbos-sdk");
+    const workflow = DBOS.registerWorkflow((payload) => body((name, action) => DBOS.runStep(action, { name }), payload), { name: "bench" });
+    DBOS.setConfig({ name: "bench", systemDatabaseUrl: `postgresql://bench@127.0.0.1:${port}/postgres`, logLevel: "error" });
+    await DBOS.launch();
+    return (payload) => DBOS.startWorkflow(workflow)(payload);
+  },
+};
+
 function check(condition, message) {
   if (!condition) throw new Error(`${systemName}: ${message}`);
 }
 
-/** The CPU time, in microseconds, of the processes in $SERVER_PIDS and their finished children. */
+/** The CPU time, in microseconds, of the processes in $SERVER_PIDS and their children. */
 function serverCpu() {
-  const ticksOf = (pid) => readFileSync(`/proc/${pid}/stat`, "utf8").split(")").pop().split(" ").slice(12, 16);
+  const read = (path) => {
+    try {
+      return readFileSync(path, "utf8");
+    } catch {
+      // A child has just ended, and now counts for its parent.
+      return "";
+    }
+  };
+  const childrenOf = (pid) => read(`/proc/${pid}/task/${pid}/children`).match(/\d+/g) ?? [];
+  const ticksOf = (pid) => [...read(`/proc/${pid}/stat`).split(")").pop().split(" ").slice(12, 16), ...childrenOf(pid).flatMap(ticksOf)];
   return 10_000 * process.env.SERVER_PIDS.split(" ").flatMap(ticksOf).reduce((sum, ticks) => sum + Number(ticks), 0);
 }
 
@@ -100,27 +158,29 @@ async function fill(queue, delay) {
   return { count: jobs };
 }
 
-async function submit(queue, countMax, secondsMax, dueOf = () => undefined) {
-  const storedBefore = await queue.waiting();
+/** Each of `concurrency` callers awaits `call` with a new number, until a limit is reached. */
+async function callRepeatedly(call, countMax, secondsMax) {
   const readClock = startClock();
   const deadline = now() + secondsMax * 1000;
   let count = 0;
   const caller = async () => {
-    while (count < countMax && now() < deadline) {
-      const n = count++;
-      await queue.submit(payloadOf(n), dueOf(n));
-    }
+    while (count < countMax && now() < deadline) await call(count++);
   };
   await Promise.all(Array.from({ length: concurrency }, caller));
-  const result = readClock(count);
+  return readClock(count);
+}
+
+async function submit(queue, countMax, secondsMax, dueOf = () => undefined) {
+  const storedBefore = await queue.waiting();
+  const result = await callRepeatedly((n) => queue.submit(payloadOf(n), dueOf(n)), countMax, secondsMax);
   const stored = (await queue.waiting()) - storedBefore;
-  check(stored === count, `stored ${stored} of ${count} jobs`);
+  check(stored === result.count, `stored ${stored} of ${result.count} jobs`);
   return result;
 }
 
 /**
- * The time runs between two handler calls. The result omits the last `concurrency` jobs, whose
- * completion the server may not have recorded by then.
+ * The time runs between two handler calls. The result omits the last jobs, whose completion the
+ * server may not have recorded by then.
  */
 async function work(queue, countMax, secondsMax) {
   const startedAt = new Map();
@@ -132,10 +192,10 @@ async function work(queue, countMax, secondsMax) {
       startedAt.set(n, time);
       readClock ??= startClock();
       deadline ??= time + secondsMax * 1000;
-      if (++calls === countMax || time > deadline) resolve(readClock(calls - concurrency));
+      if (++calls === countMax || time > deadline) resolve(readClock(calls - concurrency - prefetch));
     });
   });
-  while ((await queue.completed()) < result.count + concurrency) await sleep(1);
+  while ((await queue.completed()) < result.count + concurrency + prefetch) await sleep(1);
   check(startedAt.size === calls, "a job ran twice");
   await stop();
   return { result, startedAt };
@@ -164,13 +224,34 @@ async function latency(queue, submitRate) {
   return { value: quantile(0.99), p50: quantile(0.5), count };
 }
 
+async function both(queue) {
+  const [{ result }] = await Promise.all([work(queue, jobs, seconds), callRepeatedly((n) => queue.submit(payloadOf(n)), jobs, seconds)]);
+  return result;
+}
+
+/** Each caller submits a job, and waits until its third step has been stored. */
+async function steps() {
+  const waiting = new Map();
+  const submitJob = await stepSystems[systemName](async (step, { n }) => {
+    for (const name of ["a", "b", "c"]) check((await step(name, async () => n)) === n, "a step has the wrong result");
+    waiting.get(n)?.();
+    waiting.delete(n);
+  });
+  let next = 1;
+  const runJob = () => Promise.all([new Promise((resolve) => waiting.set(next, resolve)), submitJob(payloadOf(next++))]);
+  await callRepeatedly(runJob, jobs, seconds);
+  return callRepeatedly(runJob, jobs, 2 * seconds);
+}
+
 async function main() {
+  if (mode === "steps") return steps();
   const queue = await systems[systemName]("bench");
   if (mode === "fill") return fill(queue);
   if (mode === "fill-delayed") return fill(queue, 3_600_000);
   const submitRate = await warmUp();
   if (mode === "submit") return submit(queue, jobs, seconds);
   if (mode === "work") return (await work(queue, jobs, seconds)).result;
+  if (mode === "both") return both(queue);
   return latency(queue, submitRate);
 }
 

@@ -49,7 +49,7 @@ def markdown(results):
         f"Each figure is the median of {results['pairs']} alternating pairs, and the range shows their lowest and highest ratio. "
         "The floor is a server that only writes each request to a file, syncs it and responds. "
         f"{medians}"
-        f"Measured with 1 KB payloads and queues of {results['jobs']:,} jobs, on {results['date']} on {results['machine']}. "
+        f"Measured with 1 KB payloads and queues of {results['jobs']:,} jobs, at commit {results['commit']}, on {results['date']} on {results['machine']}. "
         f"Versions: {', '.join(results['versions'].values())}."
     )
     return "\n".join(lines) + "\n\n" + textwrap.fill(note, 100, break_on_hyphens=False, break_long_words=False)
@@ -65,7 +65,7 @@ def svg(results):
     height = top + step * len(rows) + 4
     parts = [
         f'<svg xmlns="http://www.w3.org/2000/svg" width="{width}" height="{height}" viewBox="0 0 {width} {height}" role="img">',
-        "<title>Throughput of Boomerang, BullMQ and NATS JetStream</title>",
+        "<title>Throughput of Boomerang and its peers</title>",
         "<style>",
         "text { font: 13px system-ui, sans-serif; fill: #1f2328 } .bold { font-weight: 600 } .end { text-anchor: end }",
         ".page { fill: #fff } .boomerang { fill: #0969da } .peer { fill: #8c959f }",

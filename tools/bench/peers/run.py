@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Compares Boomerang with BullMQ and NATS JetStream. docs/operations/performance.md has the method.
+"""Compares Boomerang with BullMQ, Restate, DBOS and NATS JetStream. See docs/operations/performance.md.
 
 Installs the peers under target/peers, and writes results.json, table.md and chart.svg there. BIN is
 the directory of `boomerang` and `cluster` (default: target/release). $TMPDIR must be on a real disk.
@@ -38,8 +38,15 @@ os.environ["BIN"] = str(BIN)
 import report
 from harness import Cluster, free_port
 
-# go/go.mod pins NATS and its client. Redis has the version of the system's release.
-NODE_PACKAGES = {"bullmq": "6.9.0", "ioredis": "6.2.0"}
+# go/go.mod pins NATS and its client. Redis and PostgreSQL have the versions of the system's release.
+NODE_PACKAGES = {
+    "bullmq": "6.9.0",
+    "ioredis": "6.2.0",
+    "@restatedev/restate-server": "1.8.1",
+    "@restatedev/restate-sdk": "1.17.2",
+    "@restatedev/restate-sdk-clients": "1.17.2",
+    "@dbos-inc/dbos-sdk": "5.3.0",
+}
 PYTHON_BULLMQ = "3.4.4"
 
 HOST = "127.0.0.1"
@@ -61,6 +68,9 @@ class Row(NamedTuple):
     round_trip_ms: int = 0
     # Calls per second, if the row measures their median duration.
     rate: int = 0
+    peer: str = "BullMQ"
+    # Applies only to Boomerang's worker.
+    prefetch: int = 0
 
     @property
     def is_latency(self):
@@ -70,10 +80,14 @@ class Row(NamedTuple):
 ROWS = {
     "ts-submit": Row("typescript", "submit", 64, "Submit jobs, 64 concurrent calls", is_timed=False),
     "ts-work": Row("typescript", "work", 64, "Process jobs, concurrency 64", is_timed=False),
+    "ts-both": Row("typescript", "both", 64, "Submit and process at once, 64 each", is_timed=False),
     "ts-submit-512": Row("typescript", "submit", 512, "Submit jobs, 512 concurrent calls", is_timed=False),
     "ts-work-512": Row("typescript", "work", 512, "Process jobs, concurrency 512", is_timed=False),
     "ts-submit-1": Row("typescript", "submit", 1, "Submit jobs, one at a time"),
     "ts-work-1": Row("typescript", "work", 1, "Process jobs, one at a time"),
+    "ts-prefetch-1": Row("typescript", "work", 1, "Process jobs, one at a time, prefetching 16", prefetch=16),
+    "restate-steps": Row("typescript", "steps", 64, "Jobs with three steps, 64 at once", peer="Restate"),
+    "dbos-steps": Row("typescript", "steps", 64, "Jobs with three steps, 64 at once", peer="DBOS"),
     "ts-latency": Row("typescript", "latency", 64, "p99 from due time to handler, 1,000 jobs/s"),
     "py-submit": Row("python", "submit", 32, "Submit jobs, 32 concurrent calls"),
     "py-work": Row("python", "work", 32, "Process jobs, concurrency 32"),
@@ -171,7 +185,17 @@ def install_typescript():
     # Node.js looks for packages next to the program.
     shutil.copy(HERE / "jobs.mjs", directory)
     node = run("node", "--version").strip().lstrip("v")
-    return {**install_redis(), "typescript": f"BullMQ {NODE_PACKAGES['bullmq']} on Node.js {node}"}
+    peers = {"BullMQ": "bullmq", "Restate": "@restatedev/restate-server", "DBOS": "@dbos-inc/dbos-sdk"}
+    names = ", ".join(f"{name} {NODE_PACKAGES[package]}" for name, package in peers.items())
+    return {**install_redis(), "typescript": f"{names}, Node.js {node}"}
+
+
+def postgres_program(name):
+    programs = sorted(Path("/usr/lib/postgresql").glob(f"*/bin/{name}"))
+    if not programs:
+        sys.exit("error: DBOS needs PostgreSQL; install the package postgresql")
+    # PostgreSQL refuses to run as root.
+    return ["setpriv", "--reuid=nobody", programs[-1]] if os.getuid() == 0 else [programs[-1]]
 
 
 def install_python():
@@ -214,12 +238,12 @@ class Servers(contextlib.ExitStack):
         self.pids = []
         self.peer_ports = []
 
-    def start(self, *command):
+    def start(self, *command, stop_signal=signal.SIGKILL):
         log = self.directory / f"{len(self.started)}.log"
         with open(log, "w") as output:
             process = subprocess.Popen([str(word) for word in command], env=ENVIRONMENT, stdout=output, stderr=output)
         self.callback(process.wait)
-        self.callback(process.kill)
+        self.callback(process.send_signal, stop_signal)
         self.started.append((process, log))
         self.pids.append(process.pid)
 
@@ -262,6 +286,33 @@ class Servers(contextlib.ExitStack):
         self.wait_for_output("Ready to accept connections")
         return port
 
+    def restate(self):
+        """Returns the ports of the ingress and of the admin API."""
+        ports = [free_port() for _ in range(3)]
+        settings = {
+            "BASE_DIR": self.directory,
+            "INGRESS__BIND_ADDRESS": f"{HOST}:{ports[0]}",
+            "ADMIN__BIND_ADDRESS": f"{HOST}:{ports[1]}",
+            "BIND_ADDRESS": f"{HOST}:{ports[2]}",
+            "ADVERTISED_ADDRESS": f"http://{HOST}:{ports[2]}",
+            # As many as Boomerang has shards.
+            "DEFAULT_NUM_PARTITIONS": 4,
+            "DISABLE_TELEMETRY": "true",
+            "LOG_FILTER": "warn",
+        }
+        program = next((TOOLS / "typescript/node_modules/@restatedev").glob("restate-server-linux-*/bin/restate-server"))
+        self.start("env", *(f"RESTATE_{name}={value}" for name, value in settings.items()), program, "--no-logo")
+        return f"{ports[0]},{ports[1]}"
+
+    def postgres(self):
+        port, data = free_port(), self.directory / "postgres"
+        self.directory.chmod(0o777)
+        run(*postgres_program("initdb"), "--username=bench", "--auth=trust", "--no-sync", data, cwd="/")
+        # SIGQUIT also ends the server's other processes.
+        self.start(*postgres_program("postgres"), "-D", data, "-h", HOST, "-p", port, "-k", "", stop_signal=signal.SIGQUIT)
+        self.wait_for_output("ready to accept connections")
+        return port
+
     def nats(self):
         ports = [free_port() for _ in range(3)]
         cluster_ports = self.peer_ports = [free_port() for _ in range(3)]
@@ -283,14 +334,16 @@ class Servers(contextlib.ExitStack):
 def measure_jobs(servers, row, system, args):
     """Takes one sample. `system` is a `Build`, "peer" (the competing product) or "floor"."""
     if system == "peer":
-        adapter, port = "bullmq", servers.redis()
+        adapter, port = row.peer.lower(), {"BullMQ": servers.redis, "Restate": servers.restate, "DBOS": servers.postgres}[row.peer]()
     elif system == "floor":
         adapter, port = "boomerang", servers.floor()
     else:
         adapter, port = "boomerang", servers.boomerang(system, 1)[0].http.rpartition(":")[2]
     drivers = {"typescript": ["node", TOOLS / "typescript/jobs.mjs"], "python": [TOOLS / "python/bin/python", "-B", HERE / "jobs.py"]}
     numbers = [port, row.concurrency, args.jobs, args.seconds if row.is_timed else TIMEOUT_SECONDS]
-    if row.is_timed or row.mode == "work":
+    if row.prefetch and system != "peer":
+        numbers.append(row.prefetch)
+    if row.mode == "work" or row.is_timed and row.mode != "steps":
         # BullMQ's Python client would need half a minute to fill the queue.
         servers.run_client(*drivers["typescript"], adapter, "fill-delayed" if row.mode == "latency" else "fill", *numbers)
     return servers.run_client(*drivers[row.language], adapter, row.mode, *numbers)
@@ -301,14 +354,15 @@ def pending_tasks(nodes):
     return sum(float(re.search(rb"^boomerang_tasks_pending (\S+)", page.read(), re.MULTILINE)[1]) for page in pages)
 
 
-def call(node, method, path):
+def call(node, method, path, body=None):
     credentials = base64.b64encode(f"admin:{PASSWORD}".encode()).decode()
-    request = urllib.request.Request(f"{node.url}/v1/{path}", method=method, headers={"Authorization": f"Basic {credentials}"})
+    headers = {"Authorization": f"Basic {credentials}", "Content-Type": "application/json"}
+    request = urllib.request.Request(f"{node.url}/v1/{path}", body and json.dumps(body).encode(), headers, method=method)
     return json.loads(urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request).read() or "null")
 
 
-def wait_until(is_done, failure):
-    deadline = time.monotonic() + 30
+def wait_until(is_done, failure, seconds=30):
+    deadline = time.monotonic() + seconds
     while not is_done():
         if time.monotonic() > deadline:
             sys.exit(f"error: {failure}")
@@ -350,7 +404,7 @@ def enter_network_namespace():
     ids = {"uid_map": os.getuid(), "gid_map": os.getgid()}
     needs_user = os.getuid() != 0
     if ctypes.CDLL(None, use_errno=True).unshare(new_network | new_user * needs_user):
-        sys.exit(f"error: rows with a round trip need a network namespace: {os.strerror(ctypes.get_errno())}")
+        sys.exit(f"error: the rows for Restate and with a round trip need a network namespace: {os.strerror(ctypes.get_errno())}")
     if needs_user:
         Path("/proc/self/setgroups").write_text("deny")
         for name, outer in ids.items():
@@ -361,11 +415,11 @@ def enter_network_namespace():
 def compare(name, build, other_build, args):
     """Measures a row for `build`, and for `other_build` or else the peer."""
     row = ROWS[name]
-    measure, peer_name = (measure_cluster, "NATS JetStream") if row.language == "go" else (measure_jobs, "BullMQ")
+    measure, peer_name = (measure_cluster, "NATS JetStream") if row.language == "go" else (measure_jobs, row.peer)
     systems = {"boomerang": build, "peer": other_build or "peer"}
     if other_build:
         peer_name = "Other build"
-    elif row.language == "typescript" and row.mode != "latency":
+    elif row.language == "typescript" and row.mode in ("submit", "work") and row.concurrency <= 64 and not row.prefetch:
         systems["floor"] = "floor"
     samples = {side: [] for side in systems}
     for pair in range(args.pairs):
@@ -407,16 +461,23 @@ def measure_all(names, args):
         versions.update(install_go())
     if other_build:
         versions = {"boomerang": f"`{build}`", "other": f"against `{other_build}`"}
-    if any(ROWS[name].round_trip_ms for name in names):
+    if "dbos-steps" in names:
+        versions["postgres"] = "PostgreSQL " + run(*postgres_program("postgres"), "--version", cwd="/").split()[2]
+    # Restate would contact the internet. PostgreSQL does not run in a user namespace.
+    isolated = [name for name in names if ROWS[name].round_trip_ms or ROWS[name].peer == "Restate"]
+    rows = {name: compare(name, build, other_build, args) for name in names if name not in isolated}
+    if isolated:
         enter_network_namespace()
+        rows |= {name: compare(name, build, other_build, args) for name in isolated}
     return {
         "date": str(datetime.date.today()),
+        "commit": run("git", "describe", "--always", "--dirty", "--exclude=*", cwd=ROOT).strip(),
         "machine": machine(),
         "versions": versions,
         "pairs": args.pairs,
         "jobs": args.jobs,
         "is_standard": not other_build and not build.flags and args.jobs >= JOBS_DEFAULT and set(names) == set(ROWS),
-        "rows": [compare(name, build, other_build, args) for name in names],
+        "rows": [rows[name] for name in names],
     }
 
 

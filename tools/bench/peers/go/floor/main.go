@@ -38,8 +38,7 @@ const (
 		`"state":"running","cancelling":false,"labels":{},"handler":"bench","priority":0,` +
 		`"resources":{"cpu_millis":0,"memory_bytes":0,"labels":{}},"created":` + instant + `,"due":` + instant + `,` +
 		`"attempt":1,"attempts_max":36,"lease":"30s","may_control":false,"step_count":0,` +
-		`"last_attempt":{"attempt":1,"claim":1,"state":"running","worker_id":"w","token":"1.5",` +
-		`"started":` + instant + `,"lease_until":` + instant + `},"payload":{"n":%[1]d,"text":"%s"},` +
+		`"claim":1,"payload":{"n":%[1]d,"text":"%s"},` +
 		`"content_type":"application/json","correlation_id":"01a2cf27-9ca7-7121-8000-%012[1]d"},` +
 		`"token":"1.5","valid_for_ms":30000}`
 )

@@ -1,7 +1,8 @@
 // Command publish stores 1 KB payloads on three replicas, with Boomerang's Go SDK or in a NATS
 // JetStream stream, and prints the rate as JSON. Concurrent callers share one client, and each waits
 // for its acknowledgement before its next call. With --rate, calls start on a schedule instead, and
-// the result is their median duration. Both systems deduplicate every call.
+// the result is their median duration. With --duration, they go on for that long, and the result is
+// their number. Both systems deduplicate every call.
 package main
 
 import (
@@ -10,6 +11,8 @@ import (
 	"encoding/json"
 	"flag"
 	"log"
+	"log/slog"
+	"math"
 	"os"
 	"slices"
 	"strconv"
@@ -69,10 +72,35 @@ func natsPublisher(servers []string) publisher {
 	}
 }
 
-func boomerangPublisher(urls []string, kind string) publisher {
-	client := must(boomerang.NewClient(boomerang.Config{URLs: urls, Client: "admin", Password: "bench"}))
+// startWorker returns a channel with `backlog` values, which gets another for each job that has run.
+func startWorker(client *boomerang.Client, concurrency, backlog int) <-chan struct{} {
+	finished := make(chan struct{}, 1<<30)
+	for range backlog {
+		finished <- struct{}{}
+	}
+	handle := func(context.Context, *boomerang.Job, *boomerang.Lease) (any, error) {
+		finished <- struct{}{}
+		return nil, nil
+	}
+	config := boomerang.WorkerConfig{Queues: []string{subject}, Concurrency: concurrency, Handlers: map[string]boomerang.Handler{subject: handle}}
+	go must(boomerang.NewWorker(client, config)).Run(context.Background())
+	return finished
+}
+
+func boomerangPublisher(urls []string, kind string, callers int) publisher {
+	// A saturated node rejects some calls, and the SDK would log each retry.
+	logger := slog.New(slog.NewTextHandler(os.Stderr, &slog.HandlerOptions{Level: slog.LevelError}))
+	client := must(boomerang.NewClient(boomerang.Config{URLs: urls, Client: "admin", Password: "bench", Logger: logger}))
+	var finished <-chan struct{}
+	if kind == "queue" {
+		finished = startWorker(client, callers, 8*callers)
+	}
 	return func(number int64, payload []byte) {
-		if kind == "jobs" {
+		if kind == "queue" {
+			// The cluster has a constant number of unfinished jobs, whichever process runs them.
+			<-finished
+		}
+		if kind == "jobs" || kind == "queue" {
 			must(client.CreateJob(context.Background(), boomerang.NewJob{Queue: subject, Handler: subject, Payload: payload}))
 			return
 		}
@@ -107,6 +135,20 @@ func publishRange(publish publisher, after, last int64, callers int) {
 		})
 	}
 	group.Wait()
+}
+
+// publishFor returns the number of calls that end within `duration`, after a warm-up of half as long.
+func publishFor(publish publisher, duration time.Duration, callers int) int64 {
+	var ended atomic.Int64
+	count := func(number int64, payload []byte) {
+		publish(number, payload)
+		ended.Add(1)
+	}
+	go publishRange(count, 0, math.MaxInt64, callers)
+	time.Sleep(duration / 2)
+	before := ended.Load()
+	time.Sleep(duration)
+	return ended.Load() - before
 }
 
 // publishSteadily starts `rate` calls per second, and returns their median duration.
@@ -148,23 +190,28 @@ func cpuTime() time.Duration {
 }
 
 func main() {
-	kind := flag.String("kind", "", "what to store: tasks, orders or jobs in Boomerang, or messages in NATS")
+	kind := flag.String("kind", "", "what to store: tasks, orders, jobs or queue (jobs that also run) in Boomerang, or messages in NATS")
 	list := flag.String("servers", "", "comma-separated URLs of Boomerang nodes, or addresses of NATS servers that are named after them")
 	warmUp := flag.Int64("warm-up", 0, "number of calls before the measurement")
 	count := flag.Int64("count", 1000, "number of measured calls")
 	callers := flag.Int("callers", 64, "number of concurrent calls")
 	rate := flag.Int("rate", 0, "calls per second, instead of as many as possible")
+	duration := flag.Duration("duration", 0, "how long to measure, instead of --count calls")
 	flag.Parse()
 
 	servers := strings.Split(*list, ",")
 	var publish publisher
 	switch *kind {
-	case "tasks", "orders", "jobs":
-		publish = boomerangPublisher(servers, *kind)
+	case "tasks", "orders", "jobs", "queue":
+		publish = boomerangPublisher(servers, *kind, *callers)
 	case "messages":
 		publish = natsPublisher(servers)
 	default:
-		log.Fatal("--kind must be tasks, orders, jobs or messages")
+		log.Fatal("--kind must be tasks, orders, jobs, queue or messages")
+	}
+	if *duration > 0 {
+		json.NewEncoder(os.Stdout).Encode(map[string]any{"count": publishFor(publish, *duration, *callers)})
+		return
 	}
 
 	total := *warmUp + *count
