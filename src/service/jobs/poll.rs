@@ -6,6 +6,10 @@
 //! requested. Waiting with peeks ensures that nothing is claimed for a worker that disconnected
 //! long ago.
 //!
+//! A peek to another node outlives its poll. While it is in flight, its partition has no job for the
+//! worker, so the worker's next claims skip that partition. A claim then costs about one request,
+//! however many partitions are empty.
+//!
 //! No peek is needed if the poll covers only one partition and this node leads that partition. In
 //! that case the claim itself waits for a job.
 //!
@@ -72,6 +76,7 @@ const REPEAT_TIMEOUT: Duration = Duration::from_secs(3);
 const NO_RESPONSE: &str = "the partition's leader is not responding";
 
 type WorkerKey = (Owner, WorkerId);
+type PeekKey = (WorkerKey, Partition, Resources, Handlers);
 
 /// Per-worker state that this node retains between polls.
 #[derive(Default)]
@@ -81,7 +86,7 @@ pub(super) struct Pollers {
     /// In-flight peeks to other nodes. A later poll from the same worker reuses such a peek instead
     /// of sending another. When a peek returns, its token is cancelled, which wakes the polls that
     /// are waiting for it.
-    peeks: Mutex<HashMap<(WorkerKey, Partition, Resources), CancellationToken>>,
+    peeks: Mutex<HashMap<PeekKey, CancellationToken>>,
 }
 
 struct RecentPoll {
@@ -175,6 +180,9 @@ struct ActivePoll {
     /// See [`Claim::lease_ms_max`].
     lease_ms_max: u64,
     is_prefetch: bool,
+    /// Whether the poll may miss a job that has only just arrived, because it waits for jobs or
+    /// comes with a report.
+    trusts_peeks: bool,
     reserved_by: Option<Partition>,
     received_at: Instant,
     deadline: Instant,
@@ -213,6 +221,7 @@ pub(crate) async fn poll(
         handlers: Handlers::default(),
         lease_ms_max: 0,
         is_prefetch: request.prefetch,
+        trusts_peeks: request.wait_ms > 0 || held_reports::current().is_some(),
         reserved_by: None,
         received_at,
         deadline: received_at + wait_duration(request.wait_ms)?,
@@ -414,6 +423,9 @@ impl ActivePoll {
             if targets.len() > 1 && self.route(target) == Route::NoLeader {
                 continue;
             }
+            if self.is_known_to_be_empty(target) {
+                continue;
+            }
             let elapsed_ms = millis(self.received_at.elapsed());
             let action =
                 self.request(target, self.slots, if waits { self.remaining_ms() } else { 0 });
@@ -450,6 +462,18 @@ impl ActivePoll {
             }
         }
         last_error.map_or(Ok(Vec::new()), Err)
+    }
+
+    fn peek_key(&self, target: &PollTarget) -> PeekKey {
+        let free = self.offered(target, &self.free);
+        (self.worker.clone(), target.partition, free, self.handlers.clone())
+    }
+
+    fn is_known_to_be_empty(&self, target: &PollTarget) -> bool {
+        self.trusts_peeks
+            && self.reserved_by.is_none()
+            && self.route(target) != Route::Local
+            && self.service.tracker.pollers.peeks.lock().contains_key(&self.peek_key(target))
     }
 
     /// Returns the leases of the first copy of this poll, and closes its request ID.
@@ -551,7 +575,7 @@ impl ActivePoll {
         let service = self.service.clone();
         let session = self.session.clone();
         let is_local = self.route(&target) == Route::Local;
-        let key = (self.worker.clone(), target.partition, self.offered(&target, &self.free));
+        let key = self.peek_key(&target);
         let no_slots = 0;
         let action = self.request(&target, no_slots, millis(WAIT_SLICE));
         let peek = async move {
@@ -562,7 +586,7 @@ impl ActivePoll {
         if is_local {
             return peek.boxed();
         }
-        let start_peek = |key: &(WorkerKey, Partition, Resources)| {
+        let start_peek = |key: &PeekKey| {
             let tracker = self.service.tracker.clone();
             let key = key.clone();
             let shared = async move {

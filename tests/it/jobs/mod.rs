@@ -3,4 +3,5 @@
 mod agent;
 mod job_commands;
 mod job_logs;
+mod partitions;
 mod task_jobs;
