@@ -30,6 +30,8 @@ var currentSlot struct {
 	prefix   string
 	endsAt   time.Time
 	keysLeft int
+	// Calls that wait for a batch. They keep the slot, so that the batch has only one.
+	waitingCalls atomic.Int64
 }
 
 // randomKey generates an idempotency key of the form ~SLOT~RANDOM. The slot selects the shard, so
@@ -38,7 +40,9 @@ func randomKey() string {
 	unique := rand.Text()
 	currentSlot.Lock()
 	defer currentSlot.Unlock()
-	if now := time.Now(); now.After(currentSlot.endsAt) || currentSlot.keysLeft == 0 {
+	now := time.Now()
+	isOver := now.After(currentSlot.endsAt) && currentSlot.waitingCalls.Load() == 0
+	if isOver || currentSlot.keysLeft == 0 {
 		currentSlot.prefix = fmt.Sprintf("~%d~", mathrand.N(slotCount))
 		currentSlot.endsAt = now.Add(slotWindow)
 		currentSlot.keysLeft = batchItemsMax
@@ -204,6 +208,7 @@ func coalesce[T any](
 		r.retries.outcomeUnknown = r.retries.outcomeUnknown || batch.outcomeUnknown
 		rejected <- err
 	}
+	currentSlot.waitingCalls.Add(1)
 	c.creates.add(call.lane, call)
 	select {
 	case result := <-done:
@@ -227,6 +232,7 @@ func coalesce[T any](
 // gives the item the same retries and the same error as a lone call. Those requests would worsen
 // an overload, so items that are rejected as overloaded join a later batch instead.
 func (c *Client) sendCreates(lane createLane, calls []*createCall) {
+	currentSlot.waitingCalls.Add(-int64(len(calls)))
 	var batch []*createCall
 	var items []*newItem
 	keys := map[string]bool{}

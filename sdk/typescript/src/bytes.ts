@@ -44,6 +44,9 @@ export function webCrypto(): Crypto {
   return platform.crypto ?? crypto;
 }
 
+/** The calls that wait for a batch. They keep the current slot, so that the batch has only one. */
+export const waitingCalls = new Set<object>();
+
 /**
  * Generates an idempotency key of the form `~SLOT~RANDOM`. The slot selects the shard, so items
  * that are created together share a Raft log entry. Avoids `randomUUID`, which is unavailable on
@@ -51,7 +54,7 @@ export function webCrypto(): Crypto {
  */
 export function randomKey(): string {
   const now = performance.now();
-  if (now >= slotWindow.endsAt || slotWindow.keysLeft === 0) {
+  if ((now >= slotWindow.endsAt && !waitingCalls.size) || slotWindow.keysLeft === 0) {
     slotWindow = {
       prefix: `~${Math.floor(Math.random() * SLOTS)}~`,
       endsAt: now + SLOT_WINDOW_MS,

@@ -1,6 +1,6 @@
 // Creating tasks and jobs: encoding them, and sending them alone or in batches.
 import { BATCH_BYTES_MAX, Batcher, RequestLimit, jsonArray } from "./batcher.js";
-import { randomKey, utf8Length } from "./bytes.js";
+import { randomKey, utf8Length, waitingCalls } from "./bytes.js";
 import {
   BoomerangError,
   InvalidRequest,
@@ -158,11 +158,13 @@ export class Creator {
 
   #enqueue(call: Call): void {
     const group = groupOf(call.item);
+    waitingCalls.add(call);
     (this.#batchers.get(group) ?? this.#addBatcher(group)).add(call);
   }
 
   #addBatcher(group: string): Batcher<Call> {
     const send = (batch: Call[]) => {
+      for (const call of batch) waitingCalls.delete(call);
       const calls = batch.filter((call) => !call.isSettled);
       return calls.length > 1 ? this.#sendTogether(calls, batcher) : this.#sendAlone(calls[0]);
     };

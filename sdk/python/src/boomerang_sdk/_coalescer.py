@@ -183,6 +183,7 @@ class Coalescer:
             is_first = batch is None
             if batch is None:
                 batch = self._open[group] = _Batch(group)
+                _requests.open_batches.add(batch)
             batch.calls.append(call)
             batch.bytes += len(body)
         try:
@@ -244,6 +245,7 @@ class Coalescer:
                 call.attempts.outcome_unknown = attempts.outcome_unknown
 
     def _close(self, batch: _Batch) -> None:
+        _requests.open_batches.discard(batch)
         if self._open.get(batch.group) is batch:
             del self._open[batch.group]
 

@@ -182,6 +182,7 @@ class AsyncCoalescer:
             is_first = batch is None
             if batch is None:
                 batch = self._open[group] = _Batch(group)
+                _requests.open_batches.add(batch)
             batch.calls.append(call)
             batch.bytes += len(body)
         try:
@@ -245,6 +246,7 @@ class AsyncCoalescer:
                 call.attempts.outcome_unknown = attempts.outcome_unknown
 
     def _close(self, batch: _Batch) -> None:
+        _requests.open_batches.discard(batch)
         if self._open.get(batch.group) is batch:
             del self._open[batch.group]
 

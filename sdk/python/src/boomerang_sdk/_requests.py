@@ -9,6 +9,7 @@ import json
 import re
 import secrets
 import time
+import weakref
 from datetime import datetime, timedelta
 from typing import Any, Iterable, Iterator, Mapping, Optional, Sequence, TypeVar, Union
 from urllib.parse import quote, urlencode
@@ -117,6 +118,9 @@ def _new_slot_window() -> tuple[int, float, Iterator[int]]:
 
 _slot_window = _new_slot_window()
 
+open_batches: weakref.WeakSet[object] = weakref.WeakSet()
+"""The batches that still take calls. They keep the current slot, so that each has only one."""
+
 
 def random_key() -> str:
     """Generates an idempotency key of the form `~SLOT~RANDOM`.
@@ -126,7 +130,7 @@ def random_key() -> str:
     """
     global _slot_window
     _, ends_at, count = _slot_window
-    if time.monotonic() >= ends_at or next(count) >= _BATCH_ITEMS_MAX - 1:
+    if (time.monotonic() >= ends_at and not open_batches) or next(count) >= _BATCH_ITEMS_MAX - 1:
         _slot_window = _new_slot_window()
     return f"~{_slot_window[0]}~{secrets.token_hex(16)}"
 
