@@ -249,9 +249,13 @@ impl LocalCluster {
         for page in self.metrics_pages().await? {
             counters.add_metrics(&page);
         }
-        counters.node_cpu_ms = self.pids().map(cpu_ms).sum();
+        counters.node_cpu_ms = self.cpu_ms();
         counters.tool_cpu_ms = cpu_ms(std::process::id());
         Ok(counters)
+    }
+
+    pub fn cpu_ms(&self) -> u64 {
+        self.pids().map(cpu_ms).sum()
     }
 
     async fn leaders(&self) -> Result<Leaders, ToolError> {

@@ -18,8 +18,10 @@ use boomtool::{Global, ToolError, millis};
 
 /// Timeout for requests, and for deliveries after the last due time.
 const TIMEOUT: Duration = Duration::from_secs(120);
-/// Time for the nodes to finish background work after a load. A `--scale` below 1 shortens it.
-const SETTLE_TIME: Duration = Duration::from_secs(5);
+/// Nodes count as idle once they have used at most [`IDLE_CPU_MS`] in this time.
+const SETTLE_TIME: Duration = Duration::from_secs(2);
+const IDLE_CPU_MS: u64 = 300;
+const SETTLE_ROUNDS_MAX: u32 = 150;
 /// Number of probe tasks in [`Testbed::restart`]. They become due while the node is down.
 const PROBES: u64 = 100;
 /// Delay until the probe tasks are due. It leaves time to kill the node first.
@@ -127,7 +129,14 @@ impl<'a> Testbed<'a> {
     /// Waits for the nodes to become idle, then returns the highest resident memory of any node in
     /// MB (10^6 bytes).
     pub async fn idle_memory_mb(&self) -> Result<f64, ToolError> {
-        tokio::time::sleep(SETTLE_TIME.mul_f64(self.args.scale.min(1.0))).await;
+        // Compactions go on for a while after a load, and hold memory.
+        for _ in 0..SETTLE_ROUNDS_MAX {
+            let before_ms = self.cluster.cpu_ms();
+            tokio::time::sleep(SETTLE_TIME).await;
+            if self.cluster.cpu_ms() <= before_ms + IDLE_CPU_MS {
+                break;
+            }
+        }
         match self.cluster.exited_nodes().first() {
             Some(node) => Err(ToolError::Failed(format!("node {node} exited unexpectedly"))),
             None => Ok(self.cluster.memory_bytes() as f64 / 1e6),
