@@ -312,3 +312,17 @@ test("a batch goes to its leader, unless that is not configured or has failed", 
     await client.createJobs([{ idempotencyKey: `~${slot}~k` }]);
   assert.equal(hosts, "abaabaa");
 });
+
+test("calls that wait for the same batch get keys of the same slot", async () => {
+  const server = new MockServer();
+  const calls = range(3).map((payload) => {
+    // Blocks for longer than a slot's window.
+    Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, payload && 60);
+    return server.client.createJob({ payload });
+  });
+  const request = await server.next();
+  const slots = jobsOf(request).map((job) => job.idempotency_key.split("~")[1]);
+  assert.deepEqual([slots.length, new Set(slots).size], [3, 1]);
+  accept(request);
+  await Promise.all(calls);
+});
