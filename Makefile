@@ -111,7 +111,7 @@ bench-build: setup ## Build the optimized programs and boomerang-bench
 bench: bench-build ## Measure the table in docs/operations/performance.md (ARGS='--scale 0.1 --rows single,drain')
 	@BIN=$(RELEASE) tools/bench/scripts/table.sh $(ARGS)
 
-bench-peers: $(if $(BIN),,bench-build) ## Compare with BullMQ and NATS (ARGS='--rows ts-work', '--against DIR' for another build, --update for the docs)
+bench-peers: $(if $(BIN),,bench-build) ## Compare with other systems (ARGS='--rows ts-work', '--against DIR' for another build, --update for the docs)
 	@BIN=$(or $(BIN),$(RELEASE)) tools/bench/peers/run.py $(ARGS)
 
 clean-data: cluster-down ## Delete the data of `make run` and `make cluster`
