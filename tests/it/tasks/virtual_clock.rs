@@ -78,12 +78,14 @@ impl Api {
                 let polled = api.ok(Method::POST, "/v1/workers/w/poll", poll).await;
                 let Some(lease) = polled["leases"].get(0) else { continue };
                 let job = &lease["job"];
-                recorded.lock().unwrap().push(millis(&job["last_attempt"]["started"]));
+                let path = format!("/v1/jobs/{}", job["id"].as_str().unwrap());
+                let started_ms = millis(&api.get(&path).await["last_attempt"]["started"]);
+                recorded.lock().unwrap().push(started_ms);
                 // An advance that did not wait would make the lease expire meanwhile.
                 tokio::time::sleep(Duration::from_millis(50)).await;
                 let fails = job["attempt"].as_u64().unwrap() <= failures;
                 let outcome = if fails { "fail" } else { "complete" };
-                let path = format!("/v1/jobs/{}/{outcome}", job["id"].as_str().unwrap());
+                let path = format!("{path}/{outcome}");
                 api.ok(Method::POST, &path, json!({"token": lease["token"]})).await;
             }
         });
