@@ -57,8 +57,8 @@ class Outbox:
     def errors(self, columns="code"):
         return self.query(f"SELECT {columns} FROM boomerang.outbox_errors ORDER BY seq")
 
-    def start_relay(self, *flags, through=None):
-        url = self.postgres.url_for("relay", self.name)
+    def start_relay(self, *flags, through=None, query=""):
+        url = self.postgres.url_for("relay", self.name) + query
         return Service(self._add_cleanup, "relay", url, through or self.cluster, self.key, *flags)
 
     def wait_until_empty(self, **options):

@@ -323,7 +323,12 @@ class RelayTest(unittest.TestCase):
         # The rows of an expired claim count as sent, and its late outcomes cannot undo that.
         self.assertEqual(claim(lease_ms=0)[2], ({1: True, 2: True}, True))
         retry = '[{"seq": 2, "outcome": "retry", "maybe_applied": false}]'
-        relay.execute("SELECT boomerang.outbox_settle(%s, '{1}', %s)", [first, retry])
+        settle = "SELECT boomerang.outbox_settle(%s, '{1}', ARRAY[%s::text], %s)"
+        # After a failover, another row can have the number of one that took effect.
+        relay.execute(settle, [first, "the ID of a lost row", retry])
+        self.assertEqual(self.outbox.count(), 4)
+        ((id,),) = self.outbox.query("SELECT id::text FROM boomerang.outbox WHERE seq = 1")
+        relay.execute(settle, [first, id, retry])
         self.assertEqual((self.outbox.count(), self.outbox.count("sent_at IS NULL")), (3, 0))
 
         relay.execute("SET default_transaction_isolation = 'repeatable read'")
@@ -473,6 +478,15 @@ class RelayTest(unittest.TestCase):
         self.outbox.query("UPDATE boomerang.outbox SET created_at = now() - interval '1h'")
         until("the age metric", lambda: relay.metric("relay_oldest_row_age_seconds")[0] >= 3600)
         self.assertEqual(relay.metric("relay_backlog_rows"), [1])
+
+    def test_relay_reconnects_if_a_query_hangs(self):
+        relay = self.outbox.start_relay(query="?connect_timeout=2")
+        until("the relay to start", lambda: "connected to the cluster" in relay.output())
+        with self.outbox.connect("postgres", autocommit=False) as connection:
+            connection.execute("LOCK boomerang.outbox_lock")
+            until("a timeout", lambda: "has not responded" in relay.output())
+        call(self.app, "create_task", task())
+        self.outbox.wait_until_empty()
 
     def test_outage_does_not_mark_rows_as_sent(self):
         relay = self.outbox.start_relay()

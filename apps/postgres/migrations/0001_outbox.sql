@@ -517,10 +517,11 @@ BEGIN
     ORDER BY o.seq;
 END $$;
 
--- Ends a claim. `done` lists the rows that took effect, and `others` has an object with the fields
--- below for each of the other rows. Those are ignored if the claim has expired.
-CREATE FUNCTION boomerang.outbox_settle(claim timestamptz, done bigint[], others jsonb)
-RETURNS void LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp
+-- Ends a claim. `done` and `done_ids` list the rows that took effect, and `others` has an object
+-- with the fields below for each of the other rows. Those are ignored if the claim has expired.
+CREATE FUNCTION boomerang.outbox_settle(
+    claim timestamptz, done bigint[], done_ids text[], others jsonb
+) RETURNS void LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp
 SET enable_seqscan = off SET enable_bitmapscan = off SET jit = off
 SET plan_cache_mode = force_generic_plan AS $$
 DECLARE
@@ -536,6 +537,9 @@ BEGIN
     DELETE FROM boomerang.outbox_claims WHERE claimed_at = claim;
     IF NOT FOUND THEN
         others := '[]';
+        -- A failover or a restore may have lost the claim, and given its numbers to other rows.
+        done := ARRAY(
+            SELECT seq FROM boomerang.outbox WHERE seq = ANY (done) AND id::text = ANY (done_ids));
     END IF;
     WITH deleted AS (DELETE FROM boomerang.outbox WHERE seq = ANY (done) RETURNING ordering_key)
     SELECT coalesce(array_agg(ordering_key), '{}') INTO freed_keys

@@ -63,6 +63,22 @@ struct TlsSettings {
 pub struct Connection {
     pub client: Client,
     driver: tokio::task::JoinHandle<()>,
+    connect_timeout: Duration,
+}
+
+impl Connection {
+    /// Returns once the server has stopped responding. TCP cannot tell that if the server hangs, or
+    /// is behind a pooler.
+    pub async fn wait_until_silent(&self) -> Error {
+        let limit = self.connect_timeout.saturating_mul(2);
+        loop {
+            tokio::time::sleep(self.connect_timeout / 2).await;
+            // It waits for the queries before it. Their own errors say more than this one's.
+            if tokio::time::timeout(limit, self.client.batch_execute("SELECT 1")).await.is_err() {
+                return Error::Transient(format!("PostgreSQL has not responded for {limit:?}"));
+            }
+        }
+    }
 }
 
 impl Drop for Connection {
@@ -155,7 +171,7 @@ impl Database {
         let mut errors = Vec::new();
         let mut is_rejected = true;
         for (address, config) in &self.hosts {
-            let limit = config.get_connect_timeout().copied().unwrap_or(Duration::MAX);
+            let limit = connect_timeout(config);
             match tokio::time::timeout(limit, Box::pin(open(config, tls.clone()))).await {
                 Ok(Ok(connection)) => return Ok(connection),
                 Ok(Err(error)) => {
@@ -175,6 +191,10 @@ impl Database {
     }
 }
 
+fn connect_timeout(config: &Config) -> Duration {
+    config.get_connect_timeout().copied().unwrap_or(Duration::MAX)
+}
+
 async fn open(
     config: &Config,
     tls: MakeRustlsConnect,
@@ -186,7 +206,7 @@ async fn open(
             tracing::warn!(error = describe_postgres(&error), "PostgreSQL connection lost");
         }
     });
-    Ok(Connection { client, driver })
+    Ok(Connection { client, driver, connect_timeout: connect_timeout(config) })
 }
 
 impl TlsSettings {

@@ -61,20 +61,25 @@ impl Service {
     /// [`Error::Transient`], and returns any other result.
     pub async fn reconnect(
         &self,
-        mut session: impl AsyncFnMut(&mut Connection) -> Result<()>,
+        mut session: impl AsyncFnMut(&Connection) -> Result<()>,
     ) -> Result<()> {
         let mut backoff = Backoff::default();
         let mut has_connected = false;
         loop {
             let result = match self.database.connect().await {
-                Ok(mut connection) => {
+                Ok(connection) => {
                     has_connected = true;
                     tracing::info!("connected to PostgreSQL");
                     let started = Instant::now();
                     self.connections.inc();
-                    let result = match migrate::check(&connection.client).await {
-                        Ok(()) => session(&mut connection).await,
-                        error => error,
+                    let work = async {
+                        migrate::check(&connection.client).await?;
+                        session(&connection).await
+                    };
+                    let result = tokio::select! {
+                        biased;
+                        result = work => result,
+                        error = connection.wait_until_silent() => Err(error),
                     };
                     self.connections.dec();
                     if started.elapsed() > BACKOFF_MAX {

@@ -59,6 +59,8 @@ pub struct Row {
 #[derive(Serialize)]
 pub struct RowOutcome {
     pub seq: i64,
+    #[serde(skip)]
+    pub id: String,
     /// Whether this or an earlier attempt may have taken effect.
     pub maybe_applied: bool,
     #[serde(flatten)]
@@ -131,12 +133,17 @@ pub async fn read(client: &Client, claim: Claim, bytes_max: u32) -> Result<Vec<R
 pub async fn settle(client: &Client, claim: Claim, outcomes: &[RowOutcome]) -> Result<()> {
     let (done, others): (Vec<_>, Vec<_>) =
         outcomes.iter().partition(|row| row.outcome == Outcome::Done);
-    let done: Vec<i64> = done.iter().map(|row| row.seq).collect();
+    let (done, ids): (Vec<i64>, Vec<&str>) = done.iter().map(|row| (row.seq, &*row.id)).unzip();
     let others = serde_json::to_string(&others).expect("outcomes are valid JSON");
     client
         .query_typed(
-            "SELECT FROM boomerang.outbox_settle($1, $2, $3::jsonb)",
-            &[(&claim.0, Type::TIMESTAMPTZ), (&done, Type::INT8_ARRAY), (&others, Type::TEXT)],
+            "SELECT FROM boomerang.outbox_settle($1, $2, $3, $4::jsonb)",
+            &[
+                (&claim.0, Type::TIMESTAMPTZ),
+                (&done, Type::INT8_ARRAY),
+                (&ids, Type::TEXT_ARRAY),
+                (&others, Type::TEXT),
+            ],
         )
         .await?;
     Ok(())

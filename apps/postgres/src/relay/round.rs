@@ -254,6 +254,10 @@ impl<'a> Round<'a> {
             };
         let is_nothing_to_cancel = matches!(&result, Err(Failure::Invalid { code, .. })
             if code == "not_found" || code == "too_late");
+        if matches!(&result, Err(Failure::Invalid { code, .. }) if code == "not_found") {
+            // Keys belong to one client, so the application may have created the work itself.
+            tracing::warn!(seq = row.seq, "cancellation matched no key of the relay's client");
+        }
         self.record(&row, if is_nothing_to_cancel { Ok(Outcome::Done) } else { result });
     }
 
@@ -327,7 +331,12 @@ impl<'a> Round<'a> {
             }
         };
         let maybe_applied = maybe_applied || row.resend_age.is_some();
-        self.report.lock().outcomes.push(RowOutcome { seq: row.seq, maybe_applied, outcome });
+        self.report.lock().outcomes.push(RowOutcome {
+            seq: row.seq,
+            id: row.id.clone(),
+            maybe_applied,
+            outcome,
+        });
     }
 }
 
