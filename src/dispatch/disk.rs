@@ -38,8 +38,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const RESERVE_FILE: &str = "reserve";
 const STARTUP_RESERVE_FILE: &str = "reserve-startup";
 const MIB: u64 = 1024 * 1024;
-/// All writes wait when less than this is free. The next write could otherwise fail, because a flush
-/// of the state takes about this much.
+/// All writes wait when less than this is free. The next write could otherwise fail, because a
+/// flush of the state takes about this much.
 const STOP_BYTES: u64 = 16 * MIB;
 
 /// Passes the disk state to `groups`, which advertises it to the other nodes.
@@ -91,6 +91,13 @@ impl DiskGuard {
     pub fn check(&mut self) -> (DiskState, u64) {
         let mut free = self.free_bytes();
         let reclaimer = self.store.reclaimer();
+        // The open files still accept writes, which would be lost.
+        if let Some(path) = reclaimer.map(Reclaimer::path)
+            && path.try_exists().is_ok_and(|exists| !exists)
+        {
+            let reason = "the data directory was deleted or unmounted; nothing is written";
+            return (DiskState::Full(reason.into()), 0);
+        }
         let needs_space = reclaimer.is_some_and(Reclaimer::needs_space);
         if (free < self.stop_bytes || needs_space) && self.reserve.is_held() {
             tracing::warn!(
@@ -114,7 +121,7 @@ impl DiskGuard {
         if free < self.stop_bytes || (free < self.low_bytes && self.store.writes_stopped()) {
             return (
                 DiskState::Full(format!(
-                    "the disk is full: {} MiB are free; nothing is written",
+                    "the disk is full or has no inodes: {} MiB are free; nothing is written",
                     free / MIB
                 )),
                 free,

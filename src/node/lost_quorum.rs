@@ -9,15 +9,14 @@ use boomerang_base::clock::wall_ms;
 use boomerang_base::flags::invalid_flag;
 use boomerang_base::metrics::Metrics;
 use boomerang_cluster::Placement;
-use boomerang_cluster::recover::plan::{
-    Candidate, KEPT_PREFIX, PUT_BACK_STORE, Plan, Refusal, Source,
-};
+use boomerang_cluster::recover::plan::{Candidate, PUT_BACK_STORE, Plan, Refusal, Source};
 use boomerang_cluster::recover::{Coordinator, RecoverError};
 use boomerang_core::time_format::{format_duration, format_instant};
 use boomerang_core::{GroupId, InstantMs};
 use boomerang_raft::identity::NO_NODE;
 use boomerang_raft::peer_credentials::PeerCredentials;
 use boomerang_service::audit;
+use boomerang_store::data_dir::KEPT_PREFIX;
 use tokio::runtime::Builder;
 
 use crate::command::{CommandError, show, start_runtime};

@@ -15,16 +15,13 @@ use boomerang_raft::gate::trusts_old_state;
 use boomerang_raft::identity::ClusterId;
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
-use boomerang_store::data_dir::{DataDir, database_path, sync_marker_path};
+use boomerang_store::data_dir::{DataDir, MOVED_STORE_PREFIX, database_path, sync_marker_path};
 use boomerang_store::formats::Formats;
 use boomerang_store::unopened::UnopenedStore;
 use boomerang_store::{LogWrite, Store, StoreLimits};
 
 use crate::NodeError;
 use crate::settings::Settings;
-
-/// A corrupt database is moved to a directory with this prefix and a number.
-pub(crate) const MOVED_STORE_PREFIX: &str = "corrupt-db-";
 
 pub struct OpenedStore {
     pub store: Store,

@@ -15,11 +15,10 @@ use boomerang_base::blocking;
 use boomerang_cluster::PlacementControl;
 use boomerang_schema::StoreError;
 use boomerang_store::Store;
-use boomerang_store::data_dir::database_path;
+use boomerang_store::data_dir::{MOVED_STORE_PREFIX, database_path};
 use boomerang_store::space;
 
 use crate::Node;
-use crate::recovery::MOVED_STORE_PREFIX;
 use crate::settings::Settings;
 
 /// The delay between checks doubles from the minimum to the maximum.

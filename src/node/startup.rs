@@ -43,6 +43,7 @@ use boomerang_service::jobs::logs::local::Logs;
 use boomerang_service::node::Config;
 use boomerang_service::quotas::Quotas;
 use boomerang_service::{Service, ServiceDeps};
+use boomerang_shard::RaiseFence;
 use boomerang_store::data_dir::DataDir;
 use boomerang_store::writer::{Writer, WriterThreads};
 use boomerang_store::{Store, scrub};
@@ -81,6 +82,7 @@ impl Node {
         // group.
         let peer_services = host.serve_peers(ports.peer, &storage, &core);
         let placement = host.start_placement(&start_line, &core).await?;
+        host.fence_off_lost_writes(&core).await?;
         // Dispatch for the shards that this node leads, even if other shards still lack a quorum.
         let internal = InternalAddresses::new(&host.settings, &start_line, &core.cluster);
         let guard = AddressGuard::new(host.settings.callback_allowed.clone(), Arc::new(internal))
@@ -442,6 +444,20 @@ impl Host {
             clock: self.clock.clone(),
         });
         unless_failed(&core.groups, Box::pin(async { Ok(start.await?) })).await
+    }
+
+    /// A standalone node may have issued any token up to now, in the writes that it has lost.
+    async fn fence_off_lost_writes(&self, core: &NodeCore) -> Result<(), NodeError> {
+        if !self.settings.accept_data_loss || self.settings.is_clustered() {
+            return Ok(());
+        }
+        let raise = async {
+            bootstrap::wait_until_ready(&core.groups, true).await?;
+            let initial_shards = self.settings.shards;
+            let fence = RaiseFence { now_ms: self.clock.now_ms(), initial_shards };
+            Ok(core.groups.raise_fences(fence).await?)
+        };
+        unless_failed(&core.groups, Box::pin(raise)).await
     }
 
     /// Starts the proposer and dispatch, and relays callbacks in both directions.

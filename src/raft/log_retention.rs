@@ -114,6 +114,12 @@ impl LogSegments {
         self.0.iter().map(move |segment| (now.duration_since(segment.started_at), segment.bytes))
     }
 
+    /// A lower bound for the size of the entries after `index`.
+    pub fn bytes_after(&self, index: u64) -> u64 {
+        let later = self.0.iter().skip_while(|segment| segment.last <= index);
+        later.skip(1).map(|segment| segment.bytes).sum()
+    }
+
     /// Index of the last entry in a closed segment. The newest segment never counts as closed,
     /// because it may still grow.
     pub fn last_closed_index(&self) -> Option<u64> {

@@ -10,7 +10,7 @@
 //! ```
 
 use std::collections::BTreeMap;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use rocksdb::{AsColumnFamilyRef, ReadOptions};
 
@@ -28,6 +28,10 @@ const VERSION: u32 = 1;
 /// Number of records that [`sample_live_bytes`] looks up.
 const SAMPLES: u64 = 100;
 
+pub(crate) fn file_name(number: u64) -> String {
+    format!("{number:06}.blob")
+}
+
 /// The size in bytes of each live blob file, by file number.
 pub(crate) fn live_files(db: &Db, family: &impl AsColumnFamilyRef) -> BTreeMap<u64, u64> {
     let listing = db.property_value_cf(family, "rocksdb.sstables").ok().flatten();
@@ -38,6 +42,28 @@ pub(crate) fn live_files(db: &Db, family: &impl AsColumnFamilyRef) -> BTreeMap<u
         Some((number.parse::<u64>().ok()?, bytes))
     };
     listing.unwrap_or_default().lines().filter_map(number_and_size).collect()
+}
+
+/// The blob files in `dir` that have no footer, by file number.
+///
+/// A crash leaves such a file, and RocksDB never deletes it, because it could be in use.
+pub(crate) fn unfinished_files(dir: &Path) -> BTreeMap<u64, PathBuf> {
+    let unfinished = |entry: std::fs::DirEntry| {
+        let number = entry.file_name().to_str()?.strip_suffix(".blob")?.parse().ok()?;
+        let bytes = entry.metadata().ok()?.len();
+        if bytes >= HEADER_BYTES + FOOTER_BYTES {
+            let file = DirectFile::open(&entry.path(), bytes).ok()?;
+            if is_footer(&file.read(bytes - FOOTER_BYTES, bytes).ok()?) {
+                return None;
+            }
+        }
+        Some((number, entry.path()))
+    };
+    std::fs::read_dir(dir).into_iter().flatten().flatten().filter_map(unfinished).collect()
+}
+
+fn is_footer(bytes: &[u8]) -> bool {
+    checksum(&bytes[..28]) == u32_at(bytes, 28)
 }
 
 /// Estimates the live bytes in blob files, by checking whether the records at random offsets still
@@ -57,7 +83,7 @@ pub(crate) fn sample_live_bytes(
     options.fill_cache(false);
     let mut file_start = 0;
     for (number, file_bytes) in files {
-        let path = db.path().join(format!("{number:06}.blob"));
+        let path = db.path().join(file_name(number));
         while let Some(offset) = offsets.next_if(|offset| *offset < file_start + file_bytes) {
             // A compaction may have deleted the file.
             let Some(record) = Record::read(&path, file_bytes, offset - file_start) else {
@@ -142,7 +168,7 @@ impl Verify for Verifier {
         let end = file_bytes - FOOTER_BYTES;
         let header = file.read(0, HEADER_BYTES)?;
         let footer = file.read(end, file_bytes)?;
-        if u32_at(&header, 0) != MAGIC_NUMBER || checksum(&footer[..28]) != u32_at(&footer, 28) {
+        if u32_at(&header, 0) != MAGIC_NUMBER || !is_footer(&footer) {
             return Err(VerifyError::Corrupt("the header or the footer is damaged".into()));
         }
         let version = u32_at(&header, 4);
@@ -191,16 +217,14 @@ impl Verify for Verifier {
 
 #[cfg(test)]
 mod tests {
-    use std::path::PathBuf;
-
     use boomerang_core::GroupId;
     use boomerang_schema::keys::Key;
     use boomerang_schema::overlay::Write;
 
     use super::*;
     use crate::Store;
-
     use crate::export::{Staging, export};
+    use crate::unopened::UnopenedStore;
 
     const GROUP: GroupId = GroupId(1);
 
@@ -248,6 +272,32 @@ mod tests {
         }
         std::fs::write(&copy, &intact[..600]).unwrap();
         assert!(matches!(verify(&copy, file_bytes, 0), Err(VerifyError::Corrupt(_))));
+    }
+
+    #[test]
+    fn file_of_an_interrupted_flush_is_deleted() {
+        let temp = tempfile::tempdir().unwrap();
+        let (values, path) = fill(&Store::open(temp.path()).unwrap(), temp.path(), &[600]);
+        let bytes = std::fs::read(path).unwrap();
+        for length in [0, 10, 30, 300, bytes.len() - 1, bytes.len()] {
+            let orphan = temp.path().join(format!("{:06}.blob", 1_000 + length * 100));
+            std::fs::write(&orphan, &bytes[..length]).unwrap();
+            let store = Store::open(temp.path()).unwrap();
+            assert!(!orphan.exists(), "a file of {length} bytes remains");
+            assert!(store.engine.get(&key(0)).unwrap().is_some_and(|value| *value == values[0]));
+        }
+    }
+
+    #[test]
+    fn missing_or_truncated_file_is_found_before_the_store_is_opened() {
+        let temp = tempfile::tempdir().unwrap();
+        let (_, path) = fill(&Store::open(temp.path()).unwrap(), temp.path(), &[600]);
+        let error = || UnopenedStore::read(temp.path()).unwrap().view().err();
+        assert!(error().is_none());
+        std::fs::write(&path, &std::fs::read(&path).unwrap()[..300]).unwrap();
+        assert!(error().is_some_and(|error| error.is_corruption()));
+        std::fs::remove_file(&path).unwrap();
+        assert!(error().is_some_and(|error| error.is_corruption()));
     }
 
     #[test]

@@ -242,6 +242,20 @@ pub fn job_logs_path(path: &Path) -> PathBuf {
     path.join("job-logs")
 }
 
+/// A corrupt store is moved to a directory with this prefix and a number.
+pub const MOVED_STORE_PREFIX: &str = "corrupt-db-";
+/// A recovery copies a store whose writes it discards to a directory with this prefix and a time.
+pub const KEPT_PREFIX: &str = "before-recovery-";
+
+/// The names of the stores in the data directory that the node no longer uses.
+pub fn old_stores(path: &Path) -> std::io::Result<Vec<String>> {
+    let names = std::fs::read_dir(path)?.map(|entry| Ok(entry?.file_name().display().to_string()));
+    let mut names = names.collect::<std::io::Result<Vec<_>>>()?;
+    names.retain(|name| name.starts_with(MOVED_STORE_PREFIX) || name.starts_with(KEPT_PREFIX));
+    names.sort();
+    Ok(names)
+}
+
 impl DataDir {
     /// Validates the directory as [`Self::open`] does, without creating, locking or changing it.
     pub fn validate(

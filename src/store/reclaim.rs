@@ -16,7 +16,7 @@
 //! compaction copies all live values to new blob files.
 
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64};
@@ -190,6 +190,11 @@ impl Reclaimer {
         *self.shared.rewrite.lock() = Some((deleted_at, sender));
         self.wake();
         result.await.unwrap_or(Err(ReclaimError::Stopping))
+    }
+
+    /// The directory of the database.
+    pub fn path(&self) -> &Path {
+        self.shared.db.path()
     }
 
     fn wake(&self) {

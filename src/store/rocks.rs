@@ -74,8 +74,8 @@ const BYTES_PER_SYNC: u64 = MIB as u64;
 const INFO_LOG_BYTES: usize = MIB;
 const INFO_LOGS_RETAINED: usize = 8;
 /// Makes RocksDB rewrite its manifest at every change. The manifest has the first and last key of
-/// each file that it has ever listed, and a key may be erased data. The Rust bindings cannot request
-/// a single rewrite.
+/// each file that it has ever listed, and a key may be erased data. The Rust bindings cannot
+/// request a single rewrite.
 const MANIFEST_OPTIONS: &str =
     "max_manifest_file_size=1;max_manifest_space_amp_pct=0;manifest_preallocation_size=0";
 /// Refill period of the compaction rate limiter.
@@ -265,6 +265,7 @@ impl RocksEngine {
         options.create_if_missing(may_create);
         options.create_missing_column_families(may_create);
         let is_paused = !has_space_to_compact(path, file_deletion::disk_bytes(path, &["sst"]));
+        let mut unfinished_blobs = blob::unfinished_files(path);
         let db = Db::open_cf_descriptors(&options, path, families(&cache, limits, is_paused))
             .map_err(engine_error("open", "the database"))?;
         let deleter = FileDeleter::start(path, deleter_open_max)
@@ -284,6 +285,14 @@ impl RocksEngine {
             _deleter: Some(deleter),
             _reader_lock: None,
         };
+        // Such a file may hold data that must be erased later. A live one is damaged instead.
+        let live_blobs = engine.blob_files();
+        unfinished_blobs.retain(|number, _| !live_blobs.contains_key(number));
+        for file in unfinished_blobs.values() {
+            if std::fs::remove_file(file).is_ok() {
+                tracing::info!(file = %file.display(), "deleted a file of an interrupted write");
+            }
+        }
         // `get_durable_state` relies on `ReadTier::Persisted` to skip the memtables. RocksDB does
         // that only after a write without WAL has completed since startup, so make one now.
         engine.write_state(&mut std::iter::once((

@@ -17,13 +17,19 @@ use rustix::io::Errno;
 
 /// The unit of `st_blocks`, regardless of the file system's block size.
 pub(crate) const STAT_BLOCK_BYTES: u64 = 512;
+/// Enough for the files of a flush, a compaction and a restart.
+const FREE_INODES_MIN: u64 = 64;
 /// Size of each write when the reserve is filled with zeros because `fallocate` is unsupported.
 const ZEROS_BYTES: usize = 256 * 1024;
 
 /// Bytes available to this process on the file system that holds `path`. Excludes any blocks
-/// reserved for root.
+/// reserved for root. It is 0 if the file system has almost no inodes left.
 pub fn free_bytes(path: &Path) -> io::Result<u64> {
     let stats = statvfs(path)?;
+    // A file system without a limit reports no inodes at all.
+    if stats.f_files > 0 && stats.f_favail < FREE_INODES_MIN {
+        return Ok(0);
+    }
     Ok(stats.f_bavail.saturating_mul(stats.f_frsize))
 }
 

@@ -7,13 +7,15 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use boomerang_base::files::if_found;
 use boomerang_schema::StoreError;
 
+use crate::engine::Engine;
 use crate::file_deletion::{DATA_EXTENSIONS, disk_bytes};
 use crate::log::files::Directory;
 use crate::log::{Log, SEGMENT_BYTES};
 use crate::rocks::RocksEngine;
-use crate::{Store, StoreLimits};
+use crate::{Store, StoreLimits, blob};
 
 /// Only [`UnopenedStore::open`] changes a file.
 pub struct UnopenedStore {
@@ -38,7 +40,18 @@ impl UnopenedStore {
 
     /// Opens the state read-only. The caller must not write to the log through the result.
     pub fn view(&self) -> Result<Store, StoreError> {
-        Ok(Store::new(self.log.clone(), RocksEngine::open_read_only(&self.path)?))
+        let engine = RocksEngine::open_read_only(&self.path)?;
+        // RocksDB checks this only for SST files.
+        for (number, bytes) in engine.blob_files() {
+            let name = blob::file_name(number);
+            let path = self.path.join(&name);
+            let stats = if_found(path.metadata()).map_err(StoreError::file("read", &path))?;
+            if stats.is_none_or(|stats| stats.len() < bytes) {
+                let reason = format!("{name} is missing or truncated");
+                return Err(StoreError::corrupt("the database", reason));
+            }
+        }
+        Ok(Store::new(self.log.clone(), engine))
     }
 
     /// Creates the database only if the store [is empty](Self::is_empty).

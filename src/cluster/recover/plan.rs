@@ -27,8 +27,6 @@ pub const PUT_BACK_STORE: &str = "\
 If a node has moved a corrupt store to corrupt-db-N, most of that store is probably readable.
 To use it, stop the node, move 'db' out of its data directory, rename corrupt-db-N to 'db', and
 start the node. If it moves the store aside again, repeat that with --accept-data-loss.";
-/// A node keeps discarded writes in a directory with this prefix and the Unix time.
-pub const KEPT_PREFIX: &str = "before-recovery-";
 
 /// What one node has and knows.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -874,8 +872,8 @@ mod tests {
     }
 
     /// A sole survivor whose groups have applied the given number of their phases of migration 1.
-    /// The system shard has Begin, Commit and End, the source has Release and Deduct, and the target has
-    /// Prepare and Acquire.
+    /// The system shard has Begin, Commit and End, the source has Release and Deduct, and the
+    /// target has Prepare and Acquire.
     fn migrating(system: u8, source: u8, target: u8) -> Survey {
         let from = ShardId(0);
         let to = ShardId(1);

@@ -13,14 +13,14 @@ use boomerang_raft::ReplicaId;
 use boomerang_raft::peer_service::internal;
 use boomerang_raft::recover::{Revival, survey};
 use boomerang_shard::{RaiseFence, Request as ShardRequest};
-use boomerang_store::data_dir::save_copy;
+use boomerang_store::data_dir::{KEPT_PREFIX, save_copy};
 use boomerang_wire::peer;
 use boomerang_wire::peer::recovery_server::{Recovery, RecoveryServer};
 use serde::{Deserialize, Serialize};
 use tokio::runtime::Handle;
 use tonic::{Request, Response, Status};
 
-use super::plan::{KEPT_PREFIX, NodeSurvey, Rebuild};
+use super::plan::{NodeSurvey, Rebuild};
 use crate::Cluster;
 use crate::error::invalid_argument;
 
@@ -30,8 +30,8 @@ pub(super) enum Instruction {
     /// Returns a [`NodeSurvey`], and changes nothing.
     Survey,
     /// Stores the removed store IDs, and marks the node's replicas of `groups` as lost. Fails if
-    /// the node leads one of them, or hears from one of those stores. With `keep_in`, it then copies
-    /// its store to that subdirectory of its data directory.
+    /// the node leads one of them, or hears from one of those stores. With `keep_in`, it then
+    /// copies its store to that subdirectory of its data directory.
     Stop { groups: BTreeSet<GroupId>, removed_stores: Vec<u64>, keep_in: Option<String> },
     /// Starts the group with `replica`, on this node, as its only voter.
     Revive { group: GroupId, replica: ReplicaId, term_above: u64, rebuild: Rebuild },

@@ -31,7 +31,11 @@ impl Groups {
             time: Duration::MAX,
             bytes: retention.bytes.saturating_mul(LAGGING_RETENTION_FACTOR),
         };
-        let age_max = retention.age_max(segments.clone());
+        // A node that is down must not make the others reject new work. It gets snapshots instead.
+        let age_max = match self.is_disk_low(self.node_id()) {
+            true => Duration::ZERO,
+            false => retention.age_max(segments.clone()),
+        };
         let lagging_age_max = lagging_retention.age_max(segments);
         for group in groups {
             let expired = group.purge_index(age_max, lagging_age_max);
@@ -51,6 +55,11 @@ impl Group {
         let metrics = self.metrics();
         let up_to = last_old.min(metrics.snapshot?.index).min(applied_by_others);
         (up_to > metrics.purged.map_or(0, |id| id.index)).then_some(up_to)
+    }
+
+    /// A lower bound for the size of the entries after `index`.
+    pub fn log_bytes_after(&self, index: u64) -> u64 {
+        self.segments.lock().bytes_after(index)
     }
 
     /// The highest index that all other members have reported as applied.

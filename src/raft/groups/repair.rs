@@ -1,7 +1,7 @@
 //! What a leader does for a [stopped](crate::failure) replica: it commits a skip of the entry, or
 //! sends its own state.
 
-use boomerang_shard::{Batch, FailedEntry, Request, RequestSummary};
+use boomerang_shard::{Batch, FailedEntry, RaiseFence, Request, RequestSummary};
 use openraft::entry::EntryPayload;
 use openraft::errors::ReplicationClosed;
 use openraft::network::{NetSnapshot as _, RPCOption, RaftNetworkFactory as _};
@@ -29,6 +29,18 @@ impl Groups {
         if !group.failure_state.has_marker(marker) {
             let _ = group.raft.write(self.command(marker)).await;
         }
+    }
+
+    /// Makes every group account for writes that it may have lost. This node must lead them all.
+    pub async fn raise_fences(&self, fence: RaiseFence) -> Result<(), GroupError> {
+        let format = self.formats().write_format();
+        for group in self.all() {
+            let requests = vec![Request::RaiseFence(fence)];
+            let batch = Batch { format, now_ms: fence.now_ms, requests, ..Batch::default() };
+            let written = group.raft.client_write(Command(batch.encode(0))).await;
+            written.map_err(|error| GroupError::cannot(group.id, "raise its tokens", error))?;
+        }
+        Ok(())
     }
 
     fn command(&self, marker: FailedEntry) -> Command {

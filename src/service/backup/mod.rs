@@ -14,6 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use boomerang_base::random;
+use boomerang_core::GroupId;
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::backup_request::Step;
 use boomerang_wire::proto::{
@@ -40,9 +41,14 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 /// `stored_at` is truncated to this length in the audit log.
 const STORED_AT_CHARS_MAX: usize = 1_024;
 
-/// The [`BackupSnapshot::origin`] of this cluster's backups, which is its cluster ID.
+/// The [`BackupSnapshot::origin`] of this cluster's backups, which is its cluster ID. It changes
+/// when the cluster loses writes, so that retention keeps the backups that have them.
 pub(crate) fn origin_of(node: &Node) -> String {
-    node.cluster.id().map(String::from).unwrap_or_default()
+    let id = node.cluster.id().map(String::from).unwrap_or_default();
+    match node.shard_meta(GroupId::SYSTEM).map_or(0, |meta| meta.rollback_ms) {
+        0 => id,
+        rollback_ms => format!("{id}-{}", rollback_ms / 1_000),
+    }
 }
 
 pub(crate) struct BackupService {

@@ -61,7 +61,8 @@ impl Tenant {
         Self { namespace, marker, paths: Vec::new() }
     }
 
-    /// Sends a request as the namespace's administrator. `@` in the path and the body stands for the marker.
+    /// Sends a request as the namespace's administrator. `@` in the path and the body stands for
+    /// the marker.
     fn try_send(&self, api: &Api, request: &str, body: Value) -> (StatusCode, Value) {
         let (method, path) = request.split_once(' ').unwrap();
         let separator = if path.contains('?') { '&' } else { '?' };
@@ -333,7 +334,7 @@ fn erased_data_is_in_no_file_and_no_response() {
         serde_json::from_value::<BTreeMap<String, u64>>(counts).unwrap()
     };
     let neighbor_counts = count(&api, &neighbor_label);
-    let expected = [("tasks", 1_004), ("jobs", 5), ("runs", 3), ("dead_letters", 1)];
+    let expected = [("tasks", 1_005), ("jobs", 5), ("runs", 3), ("dead_letters", 1)];
     assert_eq!(expected.map(|(kind, _)| (kind, neighbor_counts[kind])), expected);
 
     api.cluster.nodes[2].kill();
@@ -369,7 +370,15 @@ fn erased_data_is_in_no_file_and_no_response() {
     wait_until(&api, "waiting_for", "node 3, which is down");
     assert!(!whole.files(&api.cluster.nodes[2]).is_empty());
     restart_leaders(&mut api);
+    // What a repair and a crash during a flush leave behind.
+    let data_dir = api.cluster.nodes[2].data_dir();
+    std::fs::create_dir(data_dir.join("corrupt-db-1")).unwrap();
+    for file in ["corrupt-db-1/000009.sst", "db/000900.blob"] {
+        std::fs::write(data_dir.join(file), whole.marker.repeat(10)).unwrap();
+    }
     api.cluster.nodes[2].restart();
+    wait_until(&api, "waiting_for", "node 3: waiting for you to delete corrupt-db-1");
+    std::fs::remove_dir_all(data_dir.join("corrupt-db-1")).unwrap();
     wait_until(&api, "state", "done");
 
     for (index, node) in api.cluster.nodes.iter().enumerate() {

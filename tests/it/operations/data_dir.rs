@@ -14,11 +14,15 @@ use boomerang_schema::overlay::Write;
 use boomerang_store::{LogWrite, Store};
 use boomerang_testkit::{blocking, report_timing};
 use boomerang_wire::proto;
+use reqwest::Method;
+use serde_json::{Value, json};
 
+use crate::api::rest;
 use crate::common::client::client_options;
 use crate::common::legacy::{Client, ListTasksRequest, OK, UNAUTHORIZED, password_of};
 use crate::common::node::{
-    ADMIN_PASSWORD, CommandOutput, NodeProcess, administer, run_boomerang, serve_until_exit,
+    ADMIN_PASSWORD, CommandOutput, NodeProcess, administer, copy_data_dir, restore_data_dir,
+    run_boomerang, serve_until_exit,
 };
 use crate::common::raw::RawConnection;
 use crate::common::receiver::{Receiver, ReceiverAction, ServeMode};
@@ -188,6 +192,41 @@ fn single_node_with_corrupt_log_requires_accept_data_loss() {
         0.0,
         "only the first start after the corruption should report it"
     );
+}
+
+#[tokio::test]
+async fn accepting_a_rollback_fences_off_tokens_and_backups() {
+    let mut node = NodeProcess::start(&["--shards", "1"]);
+    let post = async |node: &NodeProcess, path: &str, body: Value| {
+        let path = format!("/v1/{path}");
+        rest::call_as(&rest::client(), "admin", node.started.http, Method::POST, &path, &body).await
+    };
+    let claim = async |node: &NodeProcess| {
+        let poll = json!({"worker_id": "w", "wait": "20s"});
+        post(node, "queues/q/poll", poll).await.1["leases"][0]["token"].take()
+    };
+    let origin = |node: &NodeProcess| {
+        let repository = tempfile::tempdir().unwrap();
+        let path = repository.path().to_str().unwrap();
+        administer(node.started.tcp, &["backup", "create", "--to", path]);
+        let list = administer(node.started.tcp, &["backup", "list", "--from", path, "--json"]);
+        serde_json::from_str::<Value>(&list.stdout).unwrap()["origin"].take()
+    };
+    let (_, job) = post(&node, "jobs", json!({"queue": "q", "handler": "h"})).await;
+    assert_eq!(node.terminate(), Some(0));
+    let snapshot = copy_data_dir(&node);
+    node.restart();
+    let lost_token = claim(&node).await;
+    let old_origin = origin(&node);
+    node.kill();
+    restore_data_dir(&node, &snapshot);
+    node.restart_with_edited_flags(|flags| flags.push("--accept-data-loss".into()));
+
+    assert!(claim(&node).await.is_string() && lost_token.is_string());
+    let complete = format!("jobs/{}/complete", job["id"].as_str().unwrap());
+    let (_, response) = post(&node, &complete, json!({"token": lost_token})).await;
+    assert_eq!(response["code"], "stale_lease");
+    eventually("the origin changes", || (origin(&node) != old_origin).then_some(()));
 }
 
 /// The log loses everything after the corrupt record, including the rows that a compaction has

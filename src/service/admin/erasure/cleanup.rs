@@ -15,6 +15,7 @@ use boomerang_cluster::nodes::current_statuses;
 use boomerang_cluster::status::find_group;
 use boomerang_core::{GroupId, ItemId, NamespaceId};
 use boomerang_schema::keys::Key;
+use boomerang_store::data_dir::old_stores;
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::GetJobRequest;
 use tokio::time::{Instant, sleep};
@@ -106,6 +107,12 @@ async fn clean(service: &Service, namespaces: &[NamespaceId]) -> Result<(), Obst
     let are_gone = async || Ok(blocking::in_place(|| !old_files.iter().any(|path| path.exists())));
     // Another try would rewrite the tables again, so wait for as long as it takes.
     while wait(node, "waiting for reads of the old tables to end", are_gone).await.is_err() {}
+    // Only an operator can tell whether such a store has writes that are still needed.
+    let data_dir = reclaimer.path().parent().expect("the database is in the data directory");
+    while let Some(name) = blocking::in_place(|| old_stores(data_dir))?.first() {
+        report(node, format!("waiting for you to delete {name} from its data directory"));
+        sleep(RETRY_INTERVAL).await;
+    }
     Ok(())
 }
 
