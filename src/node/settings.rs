@@ -14,6 +14,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use boomerang_base::clock::SystemClock;
+use boomerang_base::dial::split_host_port;
 use boomerang_base::flags::{InvalidFlag, SettingView, invalid_flag, non_empty, range};
 use boomerang_callback::CallbackSettings;
 use boomerang_callback::flags::CallbackFlags;
@@ -113,8 +114,8 @@ pub struct NodeFlags {
     #[arg(long, env = "BOOMERANG_ACCEPT_CLOCK_JUMP")]
     pub accept_clock_jump: bool,
     /// Start with the readable part of a corrupt store, losing any acknowledged writes that are
-    /// unreadable. With --etcd, the node's replicas then only serve as a source for 'boomerang
-    /// recover'
+    /// unreadable. Also pass it once after rolling a standalone node back to a disk snapshot. With
+    /// --etcd, the node's replicas then only serve as a source for 'boomerang recover'
     #[arg(long, env = "BOOMERANG_ACCEPT_DATA_LOSS")]
     pub accept_data_loss: bool,
     /// Set by the flag of that name, which only `boomerang dev` has.
@@ -338,7 +339,18 @@ impl Settings {
             hosts.extend(advertise_host.clone());
         }
         let failover_timeout = FailoverTimeout::new(flags.peers.failover_timeout.into());
-        let peers = flags.peers.check(hosts, flags.server.revoked_certs())?;
+        let mut peers = flags.peers.check(hosts, flags.server.revoked_certs())?;
+        peers.host = match &placement {
+            Placement::SingleNode => None,
+            Placement::Static { peers, .. } => {
+                let parts = peers.get(&node_id).and_then(|address| split_host_port(address));
+                parts.map(|(host, _)| host.to_owned())
+            }
+            Placement::Etcd { .. } => {
+                let ip = Some(peer_addr.ip()).filter(|ip| !ip.is_unspecified());
+                advertise_host.clone().or(ip.map(|ip| ip.to_string()))
+            }
+        };
         let nodes_ca = peers.tls.as_ref().and_then(|files| files.callers_ca.clone());
         let faktory_addr = flags.faktory.faktory_addr.as_deref();
         let mut settings = Self {

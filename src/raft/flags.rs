@@ -46,6 +46,8 @@ pub struct PeerFlags {
 pub struct PeerSettings {
     pub tls: Option<TlsFiles>,
     pub secret: Option<SecretSource>,
+    /// The name or address under which peers reach this node, which its certificate must have.
+    pub host: Option<String>,
 }
 
 impl PeerFlags {
@@ -71,7 +73,7 @@ impl PeerFlags {
             "BOOMERANG_CLUSTER_SECRET",
             self.cluster_secret,
         )?;
-        let settings = PeerSettings { tls, secret };
+        let settings = PeerSettings { tls, secret, host: None };
         let Some(hosts) = hosts else { return Ok(settings) };
         if settings.tls.is_none() && settings.secret.is_none() {
             let reason = "are needed in a cluster: without them, anyone who can reach the peer \

@@ -39,6 +39,7 @@ use tokio::time::timeout;
 use crate::PeerNetwork;
 use crate::dial::{Dial, PeerConnection};
 use crate::flags::PeerSettings;
+use crate::identity::NO_NODE;
 use crate::peer_secret::{ClusterSecret, SECRET_BYTES_MIN, ServerIdentity};
 use crate::peer_tls::PeerTls;
 
@@ -88,7 +89,10 @@ impl PeerCredentials {
         metrics: &Metrics,
     ) -> Result<Self, CredentialsError> {
         let read = |files: &TlsFiles| {
-            Reloading::start(files.clone(), metrics.certificate_expires("peers"), PeerTls::new)
+            // A tool only connects to nodes.
+            let host = settings.host.clone().filter(|_| node_id != NO_NODE);
+            let build = move |material| PeerTls::new(material, host.as_deref());
+            Reloading::start(files.clone(), metrics.certificate_expires("peers"), build)
         };
         let tls = settings.tls.as_ref().map(read).transpose()?;
         let secret = match &settings.secret {
@@ -379,6 +383,14 @@ mod tests {
 
     /// Credentials with one certificate for all nodes, which names only `localhost`.
     fn tls_credentials(dir: &std::path::Path, node_id: u64) -> PeerCredentials {
+        read_for_host(dir, node_id, "localhost").unwrap()
+    }
+
+    fn read_for_host(
+        dir: &std::path::Path,
+        node_id: u64,
+        host: &str,
+    ) -> Result<PeerCredentials, CredentialsError> {
         let files = TlsFiles {
             cert: PemFile::new("--peer-cert", dir.join("all.pem")),
             key: PemFile::new("--peer-key", dir.join("all.key")),
@@ -386,8 +398,18 @@ mod tests {
             nodes_ca: None,
             revoked: None,
         };
-        let settings = PeerSettings { tls: Some(files), secret: None };
-        PeerCredentials::read("c", node_id, &settings, &Metrics::new()).unwrap()
+        let settings = PeerSettings { tls: Some(files), secret: None, host: Some(host.into()) };
+        PeerCredentials::read("c", node_id, &settings, &Metrics::new())
+    }
+
+    #[tokio::test]
+    async fn certificate_must_name_the_advertised_host() {
+        let dir = tempfile::tempdir().unwrap();
+        let node = vec!["all,localhost".parse().unwrap()];
+        let out = dir.path().to_owned();
+        generate::create(&CertsOptions { out, node, client: Vec::new(), days: 30 }).unwrap();
+        let error = read_for_host(dir.path(), 1, "192.0.2.1").err().unwrap().to_string();
+        assert!(error.contains("peers would reject it") && error.contains("192.0.2.1"), "{error}");
     }
 
     #[tokio::test]

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use boomerang_base::certs::files::TlsMaterial;
 use boomerang_base::certs::revocation::{Revocable, RevocationList};
 use rustls::client::WebPkiServerVerifier;
+use rustls::client::danger::ServerCertVerifier;
 use rustls::crypto::ring;
 use rustls::pki_types::{ServerName, UnixTime};
 use rustls::server::WebPkiClientVerifier;
@@ -44,8 +45,8 @@ pub struct PeerTls {
 }
 
 impl PeerTls {
-    /// Verifies both inbound and outbound peers against the same CAs.
-    pub fn new(parts: TlsMaterial) -> Result<Self, Box<dyn Error>> {
+    /// Verifies both inbound and outbound peers against the same CAs. `host` is this node's.
+    pub fn new(parts: TlsMaterial, host: Option<&str>) -> Result<Self, Box<dyn Error>> {
         let TlsMaterial { chain, key, callers: roots, .. } = parts;
         let provider = Arc::new(ring::default_provider());
         let verifier =
@@ -59,6 +60,12 @@ impl PeerTls {
             .with_single_cert(chain.clone(), key.clone_key())?;
         let verifier =
             WebPkiServerVerifier::builder_with_provider(roots, provider.clone()).build()?;
+        if let Some(host) = host {
+            let name = ServerName::try_from(host)?;
+            let verified =
+                verifier.verify_server_cert(leaf, intermediates, &name, &[], UnixTime::now());
+            verified.map_err(|error| format!("peers would reject it: {error}"))?;
+        }
         let client = ClientConfig::builder_with_provider(provider)
             .with_protocol_versions(&[&TLS13])?
             .with_webpki_verifier(verifier)

@@ -81,6 +81,13 @@ impl Validity {
         Some(Self { not_before, not_after })
     }
 
+    /// The validity of the certificate that expires first. `None` if the leaf cannot be parsed.
+    pub fn from_chain(chain: &[CertificateDer<'_>]) -> Option<Self> {
+        let (leaf, intermediates) = chain.split_first()?;
+        let others = intermediates.iter().filter_map(Self::from_certificate);
+        [Self::from_certificate(leaf)?].into_iter().chain(others).min_by_key(|it| it.not_after)
+    }
+
     /// Whether the certificate is within two weeks of expiry at `now` (Unix seconds). For
     /// short-lived certificates, the margin is a third of their lifetime.
     pub fn needs_renewal(&self, now: u64) -> bool {

@@ -39,14 +39,19 @@ impl<T> Clone for Reloading<T> {
     }
 }
 
-type BuildFn<T> = fn(TlsMaterial) -> Result<T, Box<dyn Error>>;
+type BuildFn<T> = Arc<dyn Fn(TlsMaterial) -> Result<T, Box<dyn Error>> + Send + Sync>;
 
 impl<T: Send + Sync + 'static> Reloading<T> {
     /// Builds the initial value, then polls the files on the current runtime until the last clone
-    /// is dropped. The `expires` gauge tracks the active certificate's expiry, in Unix seconds.
-    pub fn start(files: TlsFiles, expires: Gauge, build: BuildFn<T>) -> Result<Self, InvalidFlag> {
+    /// is dropped. The `expires` gauge tracks the active chain's expiry, in Unix seconds.
+    pub fn start(
+        files: TlsFiles,
+        expires: Gauge,
+        build: impl Fn(TlsMaterial) -> Result<T, Box<dyn Error>> + Send + Sync + 'static,
+    ) -> Result<Self, InvalidFlag> {
+        let build: BuildFn<T> = Arc::new(build);
         let revoked = RevocationList::default();
-        let Loaded { value, digest, validity } = Loaded::load(&files, &revoked, build, None)?
+        let Loaded { value, digest, validity } = Loaded::load(&files, &revoked, &build, None)?
             .expect("the first load has no previous digest");
         let (value, current) = watch::channel(Arc::new(value));
         expires.set(to_gauge(validity.not_after));
@@ -66,7 +71,6 @@ impl<T: Send + Sync + 'static> Reloading<T> {
 struct Loaded<T> {
     value: T,
     digest: [u8; 32],
-    /// Validity of the leaf certificate.
     validity: Validity,
 }
 
@@ -76,7 +80,7 @@ impl<T> Loaded<T> {
     fn load(
         files: &TlsFiles,
         revoked: &RevocationList,
-        build: BuildFn<T>,
+        build: &BuildFn<T>,
         previous_digest: Option<[u8; 32]>,
     ) -> Result<Option<Self>, InvalidFlag> {
         if let Some(file) = &files.revoked {
@@ -87,7 +91,7 @@ impl<T> Loaded<T> {
         if previous_digest == Some(digest) {
             return Ok(None);
         }
-        let validity = material.chain.first().and_then(Validity::from_certificate);
+        let validity = Validity::from_chain(&material.chain);
         let validity =
             validity.ok_or_else(|| files.cert.error("cannot parse the validity period"))?;
         let value = build(material).map_err(|error| files.cert.error(error))?;
@@ -120,10 +124,10 @@ impl<T: Send + Sync + 'static> Reloader<T> {
             };
             let files = self.files.clone();
             let revoked = revoked.clone();
-            let build = self.build;
+            let build = self.build.clone();
             let previous_digest = (!is_forced).then_some(self.digest);
             let loaded = tokio::task::spawn_blocking(move || {
-                Loaded::load(&files, &revoked, build, previous_digest)
+                Loaded::load(&files, &revoked, &build, previous_digest)
             });
             let loaded = match loaded.await {
                 // The runtime is shutting down.

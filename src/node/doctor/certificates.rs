@@ -5,7 +5,6 @@ use std::os::unix::fs::MetadataExt;
 
 use boomerang_base::certs::contents::Validity;
 use boomerang_base::certs::files::TlsFiles;
-use boomerang_base::dial::split_host_port;
 use boomerang_cluster::Placement;
 use boomerang_core::time_format::format_instant;
 use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
@@ -40,15 +39,7 @@ pub(super) fn check(target: &Target) -> Vec<Finding> {
         hosts.dedup();
         findings.extend(certificate(Verifier::Clients, files, &hosts));
     }
-    let peer_host = match &settings.placement {
-        Placement::SingleNode => None,
-        Placement::Static { peers, .. } => {
-            let parts = peers.get(&settings.node_id).and_then(|address| split_host_port(address));
-            parts.map(|(host, _)| host.to_owned())
-        }
-        Placement::Etcd { .. } => advertised(settings.peer_addr),
-    };
-    if let (Some(files), Some(host)) = (&settings.peers.tls, peer_host) {
+    if let (Some(files), Some(host)) = (&settings.peers.tls, settings.peers.host.clone()) {
         findings.extend(certificate(Verifier::Peers, files, &[host]));
     }
     if let Placement::Etcd { access, .. } = &settings.placement
@@ -73,17 +64,11 @@ fn certificate(verifier: Verifier, files: &TlsFiles, hosts: &[String]) -> Vec<Fi
         Err(error) => return vec![Finding::failed(name, error, unreadable)],
     };
     let (leaf, intermediates) = material.chain.split_first().expect("a chain is never empty");
-    let (Ok(parsed), Some(mut validity)) =
-        (ParsedCertificate::try_from(leaf), Validity::from_certificate(leaf))
+    let (Ok(parsed), Some(validity)) =
+        (ParsedCertificate::try_from(leaf), Validity::from_chain(&material.chain))
     else {
         return vec![Finding::failed(name, "not a valid X.509 v3 certificate", unreadable)];
     };
-    // The chain is valid only until its first certificate expires.
-    for other in intermediates.iter().filter_map(Validity::from_certificate) {
-        if other.not_after < validity.not_after {
-            validity = other;
-        }
-    }
     let now = UnixTime::now();
     let provider = ring::default_provider();
     let (expiry, is_current) = expiry(name, validity, now.as_secs(), verifier);
