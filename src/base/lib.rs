@@ -1,4 +1,5 @@
-//! Utilities for the server crates: clock, budgets, metrics, events, spans, threads and certificates.
+//! Utilities for the server crates: clock, budgets, metrics, events, spans, threads and
+//! certificates.
 
 pub mod blocking;
 pub mod budget;
@@ -17,6 +18,7 @@ pub mod os;
 pub mod progress;
 pub mod random;
 pub mod rate_limit;
+pub mod read_turns;
 pub mod threads;
 pub mod trace;
 pub mod virtual_clock;

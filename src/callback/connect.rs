@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use boomerang_base::budget::{Exhausted, Tenant};
 use boomerang_base::dial::{connect_any_with, split_host_port};
+use boomerang_base::read_turns::ReadTurns;
 use boomerang_core::NamespaceId;
 use boomerang_core::locks::Mutex;
 use futures::future::{BoxFuture, join_all};
@@ -49,6 +50,8 @@ pub struct Connector {
     protected: Arc<Mutex<HashMap<String, Arc<[IpAddr]>>>>,
     pub guard: AddressGuard,
     socket_limiter: SocketLimiter,
+    /// Entries are never removed, because only administrators can create namespaces.
+    read_turns: Arc<Mutex<HashMap<NamespaceId, ReadTurns>>>,
     time_limit: Duration,
 }
 
@@ -61,7 +64,14 @@ impl Connector {
         time_limit: Duration,
     ) -> Self {
         let resolver = Arc::new(resolver);
-        Self { resolver, protected: Arc::default(), guard, socket_limiter, time_limit }
+        Self {
+            resolver,
+            protected: Arc::default(),
+            guard,
+            socket_limiter,
+            read_turns: Arc::default(),
+            time_limit,
+        }
     }
 
     pub fn for_namespace(&self, namespace: NamespaceId) -> NamespaceConnector {
@@ -183,7 +193,8 @@ impl NamespaceConnector {
             let permit = shared.acquire_socket_permit(namespace, socket_bytes).await;
             let permit = permit.map_err(io::Error::other)?;
             let access = shared.guard.revocable_access(namespace, address);
-            Ok(Socket::new(TcpStream::connect(address).await?, permit, access))
+            let turns = shared.read_turns.lock().entry(namespace).or_default().clone();
+            Ok(Socket::new(TcpStream::connect(address).await?, permit, access, turns))
         };
         let connect = async {
             let addresses = shared.resolve_allowed(namespace, host, port).await?;

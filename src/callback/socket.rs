@@ -15,6 +15,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use boomerang_base::budget::{Budget, Exhausted, Holder, Permit, Tenant};
+use boomerang_base::read_turns::{InTurns, ReadTurns};
 use boomerang_core::NamespaceId;
 use boomerang_core::locks::Mutex;
 use hyper_util::client::legacy::connect::{Connected, Connection};
@@ -131,18 +132,26 @@ pub struct Socket<S = TcpStream> {
     stream: S,
     permit: SocketPermit,
     access: Option<RevocableAccess>,
+    /// The namespace's, because a receiver can send any amount that nobody has asked for.
+    turns: ReadTurns,
 }
 
 impl Socket {
-    pub fn new(stream: TcpStream, permit: SocketPermit, access: Option<RevocableAccess>) -> Self {
-        Self { stream, permit, access }
+    pub fn new(
+        stream: TcpStream,
+        permit: SocketPermit,
+        access: Option<RevocableAccess>,
+        turns: ReadTurns,
+    ) -> Self {
+        Self { stream, permit, access, turns }
     }
 
     /// Splits the socket. The caller must hold the permit until the reading half is dropped.
-    pub fn into_split(self) -> (OwnedReadHalf, Socket<OwnedWriteHalf>, SocketPermit) {
-        let Self { stream, permit, access } = self;
+    pub fn into_split(self) -> (InTurns<OwnedReadHalf>, Socket<OwnedWriteHalf>, SocketPermit) {
+        let Self { stream, permit, access, turns } = self;
         let (reader, stream) = stream.into_split();
-        (reader, Socket { stream, permit: permit.clone(), access }, permit)
+        let reader = InTurns::new(reader, turns.clone());
+        (reader, Socket { stream, permit: permit.clone(), access, turns }, permit)
     }
 }
 
@@ -168,7 +177,8 @@ impl AsyncRead for Socket {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        self.stream().poll_read(context, buffer)
+        let Self { stream, turns, .. } = self.get_mut();
+        turns.poll_read(Pin::new(stream), context, buffer)
     }
 }
 

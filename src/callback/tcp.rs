@@ -29,6 +29,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use boomerang_base::metric_types::LatenessTimer;
+use boomerang_base::read_turns::InTurns;
 use boomerang_core::locks::Mutex;
 use boomerang_core::{Delivery, Endpoint, Failure, FailureClass};
 use boomerang_wire::convert::callback_request;
@@ -86,7 +87,7 @@ pub struct TcpPool {
 
 /// A connection that carries one request at a time.
 struct SequentialConnection {
-    reader: FramedRead<OwnedReadHalf, LengthDelimitedCodec>,
+    reader: FramedRead<InTurns<OwnedReadHalf>, LengthDelimitedCodec>,
     writer: Socket<OwnedWriteHalf>,
     // Declared last so that it is released after both halves are closed.
     permit: SocketPermit,
@@ -451,7 +452,7 @@ impl SequentialConnection {
         let mut byte = [0];
         let would_block = |error: std::io::Error| error.kind() == std::io::ErrorKind::WouldBlock;
         self.reader.read_buffer().is_empty()
-            && self.reader.get_ref().try_read(&mut byte).is_err_and(would_block)
+            && self.reader.get_ref().get_ref().try_read(&mut byte).is_err_and(would_block)
     }
 }
 
@@ -527,7 +528,7 @@ async fn write_frames(
 }
 
 async fn read_responses(
-    mut reader: FramedRead<OwnedReadHalf, LengthDelimitedCodec>,
+    mut reader: FramedRead<InTurns<OwnedReadHalf>, LengthDelimitedCodec>,
     _permit: SocketPermit,
     pipelined: std::sync::Weak<PipelinedConnection>,
 ) {

@@ -25,6 +25,7 @@ use std::time::Duration;
 
 use boomerang_base::budget::{Budgets, Holder, Permit as BudgetPermit, Tenant, source_network};
 use boomerang_base::os;
+use boomerang_base::read_turns::ReadTurns;
 use boomerang_core::locks::Mutex;
 use rustix::net::sockopt;
 use tokio::net::{TcpListener, TcpStream};
@@ -69,6 +70,7 @@ pub struct ConnectionLimiter {
     state: Arc<Mutex<LimiterState>>,
     /// Exempt from the per-address limit.
     proxies: TrustedProxies,
+    noisy_turns: ReadTurns,
 }
 
 #[derive(Default)]
@@ -128,7 +130,7 @@ pub(crate) struct ConnectionCharge {
 
 impl ConnectionLimiter {
     pub fn new(limits: ConnectionLimits, budgets: Arc<Budgets>, proxies: TrustedProxies) -> Self {
-        Self { limits, budgets, state: Arc::default(), proxies }
+        Self { limits, budgets, state: Arc::default(), proxies, noisy_turns: ReadTurns::default() }
     }
 
     /// Accepts the next connection that fits within the limits. Cancel safe.
@@ -395,6 +397,11 @@ impl ConnectionPermit {
 
     pub(crate) fn proxies(&self) -> &TrustedProxies {
         &self.account.limiter.proxies
+    }
+
+    /// What all connections share that send much input, but no requests.
+    pub(crate) fn noisy_turns(&self) -> ReadTurns {
+        self.account.limiter.noisy_turns.clone()
     }
 
     /// Counts a proxy's unauthenticated connection against the caller's address instead. Returns

@@ -31,6 +31,7 @@ use axum::routing::get;
 use boomerang_base::budget::Holder;
 use boomerang_base::metrics::without_names;
 use boomerang_base::os;
+use boomerang_base::read_turns::InTurns;
 use boomerang_core::locks::Mutex;
 use boomerang_core::{GroupId, ShardId};
 use boomerang_service::Service;
@@ -292,6 +293,8 @@ async fn serve_connection(
     let proxies = permit.proxies().clone();
     let backlog = Arc::new(Mutex::new(Backlog::new(account.charge(0))));
     let socket_backlog = backlog.clone();
+    let stream =
+        InTurns::new(stream, permit.noisy_turns()).only_if(backlog.lock().is_noisy.clone());
     let socket =
         InspectReader::new(stream, move |input: &[u8]| socket_backlog.lock().receive(input));
     let service = service_fn(move |request: hyper::Request<hyper::body::Incoming>| {

@@ -6,9 +6,12 @@
 //! hyper does not report that amount, so it is estimated from both ends: [`Backlog::receive`] adds
 //! the bytes and DATA frames that are read from the socket, and [`TrackedBody`] subtracts those
 //! that a handler reads.
+//!
+//! It also notices a connection that sends many frames, but no requests. No budget counts those.
 
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, ready};
 
 use axum::body::Body;
@@ -33,6 +36,8 @@ const PREFACE_BYTES: usize = 24;
 /// The part of a frame header after its length and type.
 const HEADER_REST_BYTES: usize = 5;
 const DATA_FRAME: u8 = 0;
+/// A connection is noisy after this many frames without data since its last request.
+const QUIET_FRAMES_MAX: usize = 256;
 
 /// Finds the DATA frames in the input of an HTTP/2 connection.
 struct FrameCounter {
@@ -40,9 +45,15 @@ struct FrameCounter {
     skip: usize,
     /// The part of that header's length and type that has arrived.
     header: Vec<u8>,
+    /// The frames without data since the last request.
+    other_frames: usize,
 }
 
 impl FrameCounter {
+    fn new() -> Self {
+        Self { skip: PREFACE_BYTES, header: Vec::new(), other_frames: 0 }
+    }
+
     /// The number of non-empty DATA frames that start in the next part of the input.
     fn count(&mut self, mut input: &[u8]) -> usize {
         let mut frames = 0;
@@ -53,7 +64,10 @@ impl FrameCounter {
             // A frame header starts with a 24-bit length and a type.
             if let [high, middle, low, kind] = self.header[..] {
                 let length = u32::from_be_bytes([0, high, middle, low]) as usize;
-                frames += usize::from(kind == DATA_FRAME && length > 0);
+                match kind == DATA_FRAME && length > 0 {
+                    true => frames += 1,
+                    false => self.other_frames += 1,
+                }
                 self.skip = HEADER_REST_BYTES + length;
                 self.header.clear();
             }
@@ -81,19 +95,22 @@ pub(super) struct Backlog {
     /// The highest counts so far, which determine the sizes of h2's tables.
     frames_peak: usize,
     streams_peak: usize,
+    /// See [`QUIET_FRAMES_MAX`].
+    pub is_noisy: Arc<AtomicBool>,
 }
 
 impl Backlog {
     pub fn new(charge: ConnectionCharge) -> Self {
         Self {
             charge,
-            counter: Some(FrameCounter { skip: PREFACE_BYTES, header: Vec::new() }),
+            counter: Some(FrameCounter::new()),
             unread_frames: 0,
             buffered_bytes: 0,
             open_bodies: 0,
             streams: Arc::default(),
             frames_peak: 0,
             streams_peak: 0,
+            is_noisy: Arc::default(),
         }
     }
 
@@ -105,6 +122,10 @@ impl Backlog {
     ) -> (Request<Body>, Arc<()>) {
         let mut backlog = shared.lock();
         let stream = backlog.streams.clone();
+        backlog.is_noisy.store(false, Ordering::Relaxed);
+        if let Some(counter) = &mut backlog.counter {
+            counter.other_frames = 0;
+        }
         if request.version() != Version::HTTP_2 {
             backlog.counter = None;
             backlog.charge.resize(0);
@@ -124,6 +145,7 @@ impl Backlog {
     pub fn receive(&mut self, input: &[u8]) {
         let Some(counter) = &mut self.counter else { return };
         self.unread_frames += counter.count(input);
+        self.is_noisy.store(counter.other_frames > QUIET_FRAMES_MAX, Ordering::Relaxed);
         self.frames_peak = self.frames_peak.max(self.unread_frames);
         self.buffered_bytes += input.len();
         self.update_charge();
@@ -194,9 +216,13 @@ mod tests {
         let input = [vec![0; PREFACE_BYTES], frame(1, 20), frame(0, 1), frame(0, 0), frame(0, 300)]
             .concat();
         for read_bytes in 1..=input.len() {
-            let mut counter = FrameCounter { skip: PREFACE_BYTES, header: Vec::new() };
+            let mut counter = FrameCounter::new();
             let frames: usize = input.chunks(read_bytes).map(|part| counter.count(part)).sum();
-            assert_eq!((frames, counter.skip), (2, 0), "reads of {read_bytes} bytes");
+            assert_eq!(
+                (frames, counter.other_frames, counter.skip),
+                (2, 2, 0),
+                "reads of {read_bytes} bytes"
+            );
         }
     }
 }
