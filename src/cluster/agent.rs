@@ -275,6 +275,7 @@ mod tests {
             voter,
             matching: None,
             stuck: false,
+            lag_bytes: 0,
         };
         let members = vec![member(5, 1, true), member(6, 2, true), member(7, 3, false)];
         GroupStatus {
@@ -312,6 +313,7 @@ mod tests {
             voter: false,
             matching: None,
             stuck: false,
+            lag_bytes: 0,
         });
         assert!(!has_converged(&extra_member, &row(2)));
         assert_eq!(
@@ -326,6 +328,7 @@ mod tests {
                 voter,
                 matching: None,
                 stuck: false,
+                lag_bytes: 0,
             },
         ));
         assert_eq!(

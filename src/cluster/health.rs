@@ -9,6 +9,9 @@ use boomerang_wire::peer::{GroupMember, GroupStatus, NodeStatus};
 use crate::status::{NodeProblem, VOTER_LAG_MAX, find_group, find_leader, hosts};
 use crate::{Cluster, NodeInfo, PlacementTable};
 
+/// Writes would stall until a voter that lacks more than this has received it.
+const VOTER_LAG_BYTES_MAX: u64 = 4 << 20;
+
 /// A shard that might have no quorum if a node stopped.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StopBlocker {
@@ -16,8 +19,8 @@ pub struct StopBlocker {
     pub reason: String,
 }
 
-/// Returns the shards that have a voter on one of `node_ids`, and would not keep a quorum of healthy,
-/// caught-up voters without those nodes. They are safe to stop together if there are none.
+/// Returns the shards that have a voter on one of `node_ids`, and would not keep a quorum of
+/// healthy, caught-up voters without those nodes. They are safe to stop together if there are none.
 ///
 /// `statuses` must hold only current statuses, such as those from
 /// [`current_statuses`](crate::nodes::current_statuses). A node without one counts as unreachable.
@@ -123,6 +126,9 @@ fn voter_problem(
     match voter.matching.map(|matching| leader.last_index.saturating_sub(matching.index)) {
         _ if voter.replica == leader.replica => None,
         _ if voter.stuck => Some("has stopped catching up".to_owned()),
+        _ if voter.lag_bytes > VOTER_LAG_BYTES_MAX => {
+            Some(format!("is {} MiB behind", voter.lag_bytes >> 20))
+        }
         None => Some("has not responded to the leader".to_owned()),
         Some(lag) => (lag > VOTER_LAG_MAX).then(|| format!("is {lag} entries behind")),
     }
@@ -181,6 +187,7 @@ mod tests {
             voter: node_id != 9,
             matching: Some(LogId { term: 1, index: 1_000 }),
             stuck: false,
+            lag_bytes: 0,
         };
         let status = |node_id| {
             let replica = GroupStatus {
@@ -212,7 +219,7 @@ mod tests {
     #[test]
     fn node_may_stop_only_if_a_healthy_quorum_remains() {
         type Change = fn(&mut Statuses);
-        let cases: [(Change, &str); 9] = [
+        let cases: [(Change, &str); 10] = [
             (|all| all.retain(|node_id, _| *node_id != 2), "is unreachable"),
             (|all| node(all, 2).stall = "hung".into(), "is stalled"),
             (|all| node(all, 2).stopping = true, "is starting or stopping"),
@@ -220,6 +227,7 @@ mod tests {
             (|all| node(all, 2).disk_low = true, "is low on disk space"),
             (|all| node(all, 2).groups[0].replica = 7, "does not host its replica"),
             (|all| second_voter(all).stuck = true, "has stopped catching up"),
+            (|all| second_voter(all).lag_bytes = 9 << 20, "is 9 MiB behind"),
             (|all| second_voter(all).matching = None, "has not responded to the leader"),
             (
                 |all| second_voter(all).matching = Some(LogId { term: 1, index: 900 }),

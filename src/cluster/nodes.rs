@@ -262,6 +262,7 @@ fn group_status(cluster: &Cluster, group: &Group) -> peer::GroupStatus {
         voter: voters.contains(replica),
         matching: matching(replica),
         stuck: is_leader && cluster.is_stuck((group.id, *replica)),
+        lag_bytes: matching(replica).map_or(0, |id| group.log_bytes_after(id.index)),
     });
     let committed = metrics.committed_membership_config == metrics.membership_config;
     peer::GroupStatus {

@@ -68,6 +68,7 @@ pub(crate) async fn wait_until_ready(
             let leads = group.leads(Duration::ZERO).is_some();
             let is_ready = match leads {
                 true => group.raft.ensure_linearizable(ReadPolicy::ReadIndex).await.is_ok(),
+                false if id == GroupId::SYSTEM => group.has_heard_leader(),
                 false => group.has_leader(),
             };
             // A replay pauses at a skipped entry, and continues after a restart of the group.

@@ -83,6 +83,8 @@ struct GrantState {
     /// When the replica last heard from the leader or granted a vote. It does not campaign until
     /// a lease after this.
     last_contact: Instant,
+    /// Whether a leader has reached the replica since it started.
+    has_heard_leader: bool,
     /// The replica casts no vote before this time.
     expires_at: Instant,
     /// The highest term in which the replica has voted or granted a lease.
@@ -114,6 +116,7 @@ impl LeaseGrant {
     pub fn starting_now() -> Self {
         let state = GrantState {
             last_contact: Instant::now(),
+            has_heard_leader: false,
             expires_at: Instant::now(),
             term: 0,
             votes_in_progress: 0,
@@ -154,9 +157,14 @@ impl LeaseGrant {
     pub fn record_leader_contact(&self, before: CampaignCount) {
         let mut state = self.lock();
         state.renew(LEASE_MIN);
+        state.has_heard_leader = true;
         if state.campaigns_pending == 0 && state.campaigns_started == before.0 {
             state.campaigning = false;
         }
+    }
+
+    pub fn has_heard_leader(&self) -> bool {
+        self.lock().has_heard_leader
     }
 
     pub fn last_contact(&self) -> Instant {
@@ -182,6 +190,7 @@ impl LeaseGrant {
             return false;
         }
         state.term = term;
+        state.has_heard_leader = true;
         state.renew(lease);
         true
     }

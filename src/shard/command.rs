@@ -104,7 +104,8 @@ impl Batch {
 ///
 /// A request for a slot that the shard does not own gets [`Reply::WrongShard`], or
 /// [`Reply::Stale`] if the slot's new owner will dispatch the task again. One that would add an
-/// item that is being erased gets [`Reply::Erasing`].
+/// item that is being erased gets [`Reply::Erasing`]. One that might change a job can get
+/// [`Reply::EntryFull`].
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum Request {
     Create(Create),
@@ -719,6 +720,11 @@ pub enum Reply {
     WrongShard,
     /// The new item's namespace, or one of its labels, is being erased. Nothing was stored.
     Erasing,
+    /// The new schedule would end before its first due time. Nothing was stored.
+    ScheduleEnded,
+    /// The log entry has reached its limit of stored data. Nothing was changed, and the request can
+    /// be proposed again at once.
+    EntryFull,
     /// This many of the request's rows, counted from the first, need no further request.
     Erased(usize),
     Migration(Box<PhaseOutcome>),

@@ -36,7 +36,8 @@ impl Shard<'_, '_> {
         if let (Some(_), Some(recurrence)) = (schedule, &create.recurrence)
             && let Err(error) = recurrence.validate(Some(start_ms))
         {
-            return Ok(Reply::InvalidChange(error));
+            let has_ended = previous.is_none() && recurrence.validate(None).is_ok();
+            return Ok(if has_ended { Reply::ScheduleEnded } else { Reply::InvalidChange(error) });
         }
         let Create { owner, idempotency, sequence, .. } = create;
         let on_conflict = std::mem::take(&mut create.on_conflict);

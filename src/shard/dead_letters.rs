@@ -97,6 +97,7 @@ impl Shard<'_, '_> {
             // A job can fail again within the same millisecond, but not with the same number.
             let copy_id = self.copy_id(id, job.number, dead_letter_id);
             let JobInputRow(input) = self.rows.require(&Key::job_input(self.group, id))?;
+            self.entry_size.count(job.owner.namespace, input.len());
             copy = CopyState::InProgress(copy_id);
             copy_payload = self.add_payload(copy_id, 1, job_input_payload(input));
         }
@@ -126,7 +127,8 @@ impl Shard<'_, '_> {
     }
 
     /// Thousands of occurrences of a task can fail in one millisecond, so a free number is found by
-    /// binary search. Purges may leave gaps, but the number after `last` was always seen to be free.
+    /// binary search. Purges may leave gaps, but the number after `last` was always seen to be
+    /// free.
     fn free_dead_letter_id(&self, task: ItemId) -> Result<DeadLetterId, StoreError> {
         let with_number = |number| DeadLetterId { died_ms: self.meta.now_ms, task, number };
         let exists =

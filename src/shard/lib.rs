@@ -52,6 +52,7 @@ mod create;
 mod dead_letters;
 mod destinations;
 mod edit;
+mod entry_size;
 pub mod erase;
 mod failed_entry;
 pub mod feed;
@@ -285,6 +286,7 @@ pub fn apply(
         partitions: BTreeMap::new(),
         concurrency_keys: BTreeMap::new(),
         run_units: 0,
+        entry_size: entry_size::EntrySize::default(),
         effects: Vec::new(),
     };
     if shard.owned.as_ref().is_some_and(|owned| owned.outgoing.is_some()) {
@@ -369,6 +371,7 @@ struct Shard<'a, 'b> {
     /// Units of work that this batch has spent advancing workflow runs. The total per log entry is
     /// limited.
     run_units: usize,
+    entry_size: entry_size::EntrySize,
     effects: Vec<Effect>,
 }
 
@@ -414,6 +417,9 @@ impl Shard<'_, '_> {
         }
         if self.adds_erased_item(&request)? {
             return Ok(Reply::Erasing);
+        }
+        if self.must_wait_for_next_entry(&request)? {
+            return Ok(Reply::EntryFull);
         }
         if Fault::PoisonRequests.is_on() {
             self.fail_if_poisoned(&request)?;

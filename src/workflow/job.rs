@@ -31,6 +31,7 @@ pub(crate) const JOB_KEYS: &[&str] = &[
     "concurrency_key",
     "labels",
     "expires_after",
+    "lease",
     "failure_handler",
 ];
 /// The additional keys of a step that runs a command or a container.
@@ -99,6 +100,7 @@ impl JobTemplate {
             timeout_ms: timeout_ms.unwrap_or(0),
             expires_after_ms: step
                 .or_default("expires_after", |limit| limit.duration(1..=366 * DAY_MS))?,
+            lease_ms: step.or_default("lease", |lease| lease.duration(100..=DAY_MS))?,
             failure_handler: step.or_default("failure_handler", Reader::literal)?,
             ..NewJob::default()
         };

@@ -560,6 +560,7 @@ mod tests {
             voter,
             matching: None,
             stuck: false,
+            lag_bytes: 0,
         };
         let members =
             vec![member(4, 1, false), member(9, 2, true), member(2, 3, true), member(5, 3, false)];

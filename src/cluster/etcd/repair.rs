@@ -124,6 +124,7 @@ mod tests {
             voter: true,
             matching: Some(LogId::default()),
             stuck: false,
+            lag_bytes: 0,
         };
         let status = |n: u64| {
             let members = (1..=nodes).map(member).collect();

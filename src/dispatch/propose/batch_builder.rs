@@ -80,6 +80,7 @@ impl Entry {
                     }
                     on_reply(match reply {
                         Reply::WrongShard => Err(slot_migrating()),
+                        Reply::EntryFull => Err(ProposeError::entry_full()),
                         Reply::Erasing => Err(ProposeError::Erasing),
                         reply => Ok(reply),
                     });

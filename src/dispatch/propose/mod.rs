@@ -4,8 +4,8 @@
 //! Each Raft group has one Tokio task. It collects the proposals that arrived while the previous
 //! entry was in flight, and writes them as one entry. This is group commit: batches grow with the
 //! load. If the nodes are far apart, several entries are in flight (see [`pipeline`]). Proposals
-//! become commands only here, because timestamps and IDs must come from the leader and must be fixed
-//! before they enter the log.
+//! become commands only here, because timestamps and IDs must come from the leader and must be
+//! fixed before they enter the log.
 //!
 //! The proposer limits the memory of each tenant's queued proposals (see [`admission`]) and the
 //! expected queueing delay (see [`backpressure`]). When one of these limits is reached, *new work*
@@ -97,6 +97,8 @@ const REQUEST_BYTES: usize = 64;
 /// Retry delay when disk space is low. Clients retry automatically only if the delay is short. This
 /// delay is deliberately too long for that, because an operator has to free space first.
 const FULL_DISK_RETRY_MS: u64 = 5_000;
+/// Retry delay after a full entry, which is about the time that it takes to store one.
+const FULL_ENTRY_RETRY: Duration = Duration::from_millis(50);
 /// Retry delay when a proposal cannot be queued.
 const FULL_QUEUE_RETRY: Duration = Duration::from_millis(250);
 /// Length of a turn in [`ShardRotation`], during which one shard receives all new tasks. It spans
@@ -126,6 +128,14 @@ pub enum ProposeError {
     UpgradeRequired(u8),
     #[error("the namespace, or one of these labels, is being erased; nothing was stored")]
     Erasing,
+}
+
+impl ProposeError {
+    /// The error for [`Reply::EntryFull`].
+    pub fn entry_full() -> Self {
+        let reason = "too many requests for large jobs at once; the request was not executed";
+        overloaded(reason.into(), FULL_ENTRY_RETRY)
+    }
 }
 
 pub type ReplyCallback = Box<dyn FnOnce(Result<Reply, ProposeError>) + Send>;

@@ -156,6 +156,11 @@ impl Group {
             && self.grant.last_contact().elapsed() < self.failover.lease()
     }
 
+    /// Like [`Group::follows`], which a restarted replica assumes for its first lease period.
+    pub fn has_heard_leader(&self) -> bool {
+        self.follows() && self.grant.has_heard_leader()
+    }
+
     /// Whether this replica can work with no leader, and has too few intact [links](crate::link) to
     /// take part in electing one. A request then gains nothing by waiting on this node.
     pub fn is_cut_off(&self, network: &PeerNetwork) -> bool {

@@ -50,8 +50,8 @@ pub struct JobSteps {
     /// Whether a suspension of the running attempt must end at once, because the worker may not
     /// have seen a step end.
     pub has_unseen_end: bool,
-    /// Set if a step has failed in the latest attempt, and is retried at this time.
-    pub retry_ms: Option<InstantMs>,
+    /// Whether a step has failed in the latest attempt, and will be retried.
+    pub has_step_to_retry: bool,
     /// How many of the job's counted attempts have ended to retry a step. They count against that
     /// step's retry policy instead of the job's.
     pub step_retries: u32,
@@ -86,6 +86,11 @@ impl JobSteps {
             .map(|(number, ..)| number)
     }
 
+    /// Lets every step that waits for a retry run in the next attempt.
+    pub fn skip_backoffs(&mut self) {
+        self.entries.iter_mut().for_each(|entry| entry.retry_ms = 0);
+    }
+
     /// Moves every failure that is at the stage `from` to `to`.
     pub fn advance_failures(&mut self, from: FailureStage, to: FailureStage) {
         for entry in self.entries.iter_mut().filter(|entry| entry.failure == Some(from)) {
@@ -98,6 +103,7 @@ impl JobSteps {
     pub fn reopen(&mut self) {
         self.replays = self.replays.saturating_add(1);
         self.step_retries = 0;
+        self.skip_backoffs();
         for entry in &mut self.entries {
             if entry.failure.is_some_and(|stage| stage != FailureStage::Survived)
                 || entry.pending.is_some_and(|step| step.is_cancelled)
@@ -122,6 +128,8 @@ pub enum Suspension {
     UntilDue,
     /// Only a signal or a child can wake the job, which is therefore in no lane.
     Indefinite,
+    /// A step waits for its retry. The job is due then, or when another step ends.
+    Backoff,
 }
 
 /// Finds a step without reading its row.
@@ -134,6 +142,8 @@ pub struct StepEntry {
     /// The hash of the idempotency key of the signal that ended the wait.
     pub signal_hash: Option<u64>,
     pub failure: Option<FailureStage>,
+    /// When a function that is [retrying](FailureStage::Retrying) may run again, and otherwise 0.
+    pub retry_ms: InstantMs,
 }
 
 impl StepEntry {
@@ -193,6 +203,8 @@ pub struct JobStepRow {
     pub failures: u32,
     /// The claim in which the function last failed, so that a repeated request counts once.
     pub failed_claim: u32,
+    /// The time of the first failure that a retry of the job has reopened, or 0.
+    pub previously_failed_ms: InstantMs,
     /// The task that starts the child of a pending call, and waits for it.
     pub task: Option<ItemId>,
     pub child: Option<ItemId>,
@@ -217,6 +229,7 @@ impl JobStepRow {
             error_type: String::new(),
             failures: 0,
             failed_claim: 0,
+            previously_failed_ms: 0,
             task: None,
             child: None,
         }
@@ -258,7 +271,8 @@ pub struct ParentCall {
 /// What a call must know about the jobs that wait for its child.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ancestors {
-    depth: u8,
+    /// Their number.
+    pub depth: u8,
     /// Whether one of them holds a place in an ordered queue.
     pub is_ordered: bool,
 }

@@ -97,8 +97,8 @@ impl JobSpec {
         KeyKind::Concurrency.hash_key(&self.concurrency_key)
     }
 
-    /// The hash of the job's `key`, or else of its `concurrency_key`, or zeros if it has neither. An
-    /// idempotency key is unique only within this scope. All jobs of a scope that have the same
+    /// The hash of the job's `key`, or else of its `concurrency_key`, or zeros if it has neither.
+    /// An idempotency key is unique only within this scope. All jobs of a scope that have the same
     /// idempotency key go to one partition, which can therefore detect duplicates on its own.
     pub fn idempotency_scope(&self) -> Hash {
         KeyKind::Application
@@ -157,8 +157,8 @@ pub struct JobRow {
     /// Whether the job's parent was retried while the job was `cancelling`. The worker may have
     /// stopped already, so the running attempt counts as released unless it succeeds.
     pub is_resumed: bool,
-    /// Whether the job waits for the previous holder of its key to finish. Such a job is `Waiting`,
-    /// but is not in its lane.
+    /// Whether the job waits for another to finish: the previous holder of its key, or after a
+    /// retry, its own failure handler. Such a job is `Waiting`, but is not in its lane.
     pub is_follower: bool,
     /// Hashes of the idempotency keys, other than the one in `spec`, whose requests replaced or
     /// returned this job because of its key. Oldest first.
@@ -234,7 +234,7 @@ impl JobRow {
     /// Whether the job waits for one of its steps to end.
     pub fn is_suspended(&self, now_ms: InstantMs) -> bool {
         match self.suspension() {
-            Suspension::None => false,
+            Suspension::None | Suspension::Backoff => false,
             Suspension::UntilDue => self.due_ms > now_ms,
             Suspension::Indefinite => true,
         }
@@ -642,8 +642,8 @@ impl ConcurrencyKeyRow {
         blocks.into_iter().flatten().max_by_key(|block| block.until_ms().unwrap_or(InstantMs::MAX))
     }
 
-    /// The key's position in the index of backlogs, in which longer ones come first. It changes only
-    /// when the backlog doubles or halves. Keys with one job and no overrides are not indexed.
+    /// The key's position in the index of backlogs, in which longer ones come first. It changes
+    /// only when the backlog doubles or halves. Keys with one job and no overrides are not indexed.
     pub fn rank(&self) -> Option<u32> {
         (self.waiting > 1 || self.overrides.is_some()).then(|| self.waiting.leading_zeros())
     }

@@ -650,9 +650,11 @@ pub struct BulkProgress {
     pub state: BulkState,
     /// Page cursor for the next page of items; empty for the first.
     pub cursor: String,
-    /// Whether recurring tasks are being scanned a second time. The first pass can miss a recurring
-    /// task if its due time moves it to a page that was already read.
-    pub is_second_pass: bool,
+    /// How often the list was read to its end. Recurring tasks are scanned twice, and jobs are
+    /// cancelled in one pass per level of children.
+    pub pass: u8,
+    /// Whether this pass has left child jobs to a later one.
+    pub has_deeper_jobs: bool,
     pub found: u64,
     pub done: u64,
     pub not_found: u64,

@@ -310,7 +310,8 @@ pub struct Progress {
 impl Progress {
     /// Whether any step may have executed.
     pub fn has_started(&self) -> bool {
-        self.started_ms > 0 || self.retries > 0
+        // A retry is scheduled only if the run was cancelled before its due time.
+        self.started_ms > 0 || (self.retries > 0 && self.phase != Phase::Scheduled)
     }
 
     /// Whether the run has neither started nor been cancelled.

@@ -24,7 +24,7 @@ use boomerang_core::{GroupId, Invalid, SHARDS_MAX, ShardId};
 use boomerang_raft::digest::{Digest, RangeDigest};
 use boomerang_schema::keys::Key;
 use boomerang_shard::AdminAction;
-use boomerang_wire::peer::{GroupStatus, NodeStatus};
+use boomerang_wire::peer::{GroupMember, GroupStatus, NodeStatus};
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto;
 use boomerang_wire::proto::cluster_nodes::Placement;
@@ -328,7 +328,10 @@ fn rebalance_status(node: &Node) -> Result<proto::RebalanceStatus, Problem> {
         None if slots_left > 0 => State::Cancelled,
         None => State::Balanced,
     };
-    let report = node.cluster.migration_report().read().clone();
+    // The coordinator clears its report only after the migration has ended.
+    let is_active = matches!(state, State::Moving | State::Cancelling);
+    let report = is_active.then(|| node.cluster.migration_report().read().clone());
+    let report = report.unwrap_or_default();
     Ok(proto::RebalanceStatus {
         state: state.into(),
         shards: row.shards.into(),
@@ -563,12 +566,15 @@ fn group_to_proto(
     let voters = || row.voters().map(|assignment| assignment.node_id);
     let is_live = |node: &u64| statuses.get(node).is_some_and(|status| status.stall.is_empty());
     let live_voters = voters().filter(is_live).count();
+    let is_copy = |member: &&GroupMember| member.voter && !is_replica_lost(member.replica);
     let state = match leader {
         None => State::NoLeader,
         Some(status) if status.failure.is_some() => State::Stopped,
         Some(_) if replicas.iter().any(|replica| replica.voter && is_unusable(replica)) => {
             State::UnderReplicated
         }
+        // A replica that is still receiving its data is no copy yet.
+        Some(_) if members.iter().filter(is_copy).count() < target_voters => State::UnderReplicated,
         Some(status) if !has_converged(status, row) => State::Moving,
         Some(_) if live_voters < voters().count().max(target_voters) => State::UnderReplicated,
         Some(_) => State::Ok,
@@ -629,7 +635,7 @@ mod tests {
     use boomerang_schema::rows::BulkProgress;
     use boomerang_shard::{BulkUpdate, Request};
     use boomerang_store::formats::Formats;
-    use boomerang_wire::peer::{GroupMember, LogId, StoreLineage};
+    use boomerang_wire::peer::{LogId, StoreLineage};
     use openraft::rt::WatchReceiver as _;
 
     use super::*;
@@ -657,6 +663,7 @@ mod tests {
             voter: true,
             matching,
             stuck: false,
+            lag_bytes: 0,
         };
         let group = GroupStatus {
             group: 1,

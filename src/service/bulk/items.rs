@@ -42,6 +42,22 @@ pub(super) struct Items<'a> {
     pub change: &'a BulkChange,
 }
 
+#[derive(Default)]
+pub(super) struct Page {
+    /// The items that this pass must change.
+    pub ids: Vec<String>,
+    /// Empty after the last page.
+    pub next_cursor: String,
+    /// Whether the page has child jobs for a later pass.
+    pub has_deeper_jobs: bool,
+}
+
+impl Page {
+    fn new(ids: impl Iterator<Item = String>, next_cursor: String) -> Self {
+        Self { ids: ids.collect(), next_cursor, has_deeper_jobs: false }
+    }
+}
+
 impl Items<'_> {
     async fn call_as_leader<O: Request>(&self, request: O) -> Result<O::Response, Problem> {
         // A new leader may already be running a later change, which this one must not undo.
@@ -57,13 +73,8 @@ impl Items<'_> {
         })
     }
 
-    /// Lists the page at `cursor`, which follows `found` items. Returns the IDs of the items that
-    /// need changing, and the next cursor.
-    pub async fn list_page(
-        &self,
-        cursor: &str,
-        found: u64,
-    ) -> Result<(Vec<String>, String), Problem> {
+    /// Lists the page at `cursor`, which follows `found` items.
+    pub async fn list_page(&self, cursor: &str, found: u64) -> Result<Page, Problem> {
         let BulkChange { spec, progress, started_ms, .. } = self.change;
         if restarts_items(spec.action) && !spec.dry_run {
             let elapsed_ms = self.node.clock.now_ms().saturating_sub(*started_ms);
@@ -76,12 +87,12 @@ impl Items<'_> {
         match spec.resource {
             BulkResource::Tasks => {
                 let filter: ListTasksRequest = self.filter()?;
-                let is_recurring = filter.is_recurring.or(progress.is_second_pass.then_some(true));
+                let is_recurring = filter.is_recurring.or((progress.pass > 0).then_some(true));
                 let request = ListTasksRequest { limit, next_token, is_recurring, ..filter };
                 let page = self.call_as_leader(request).await?;
                 let now_ms = self.node.clock.now_ms();
                 let tasks = page.tasks.into_iter().filter(|task| self.selects_task(task, now_ms));
-                Ok((tasks.map(|task| task.task_id).collect(), page.next_token))
+                Ok(Page::new(tasks.map(|task| task.task_id), page.next_token))
             }
             BulkResource::Jobs => {
                 let filter: ListJobsRequest = self.filter()?;
@@ -89,7 +100,14 @@ impl Items<'_> {
                 let request = ListJobsRequest { limit, next_token, ..filter };
                 let page = self.call_as_leader(request).await?;
                 let jobs = page.jobs.into_iter().filter(|job| self.selects_job(job, names_handler));
-                Ok((jobs.map(|job| job.job_id).collect(), page.next_token))
+                if spec.action != BulkAction::Cancel || spec.dry_run {
+                    return Ok(Page::new(jobs.map(|job| job.job_id), page.next_token));
+                }
+                // A parent that saw its child's cancellation before its own could run a fallback.
+                let (jobs, deeper): (Vec<_>, Vec<_>) =
+                    jobs.partition(|job| job.depth <= progress.pass.into());
+                let page = Page::new(jobs.into_iter().map(|job| job.job_id), page.next_token);
+                Ok(Page { has_deeper_jobs: !deeper.is_empty(), ..page })
             }
             BulkResource::Runs => {
                 // Changing a large run can take seconds, and other namespaces wait for this turn.
@@ -99,18 +117,14 @@ impl Items<'_> {
                 let request = ListRunsRequest { limit, next_token, ..filter };
                 let page = self.call_as_leader(request).await?;
                 let runs = page.runs.into_iter().filter(|run| self.selects_run(run));
-                Ok((runs.map(|run| run.run_id).collect(), page.next_token))
+                Ok(Page::new(runs.map(|run| run.run_id), page.next_token))
             }
             BulkResource::DeadLetters => self.list_dead_letters(next_token, found).await,
         }
     }
 
     /// Ends the list at the dead letters that are newer than the change, or at the stored `limit`.
-    async fn list_dead_letters(
-        &self,
-        next_token: String,
-        found: u64,
-    ) -> Result<(Vec<String>, String), Problem> {
+    async fn list_dead_letters(&self, next_token: String, found: u64) -> Result<Page, Problem> {
         let mut request: ListDeadLettersRequest = self.filter()?;
         let filter = request.filter.get_or_insert_default();
         let cutoff_ms = self.change.started_ms + CLOCK_SKEW_MS + 1;
@@ -122,13 +136,13 @@ impl Items<'_> {
             limit => u64::from(limit).saturating_sub(found),
         };
         if remaining == 0 {
-            return Ok((Vec::new(), String::new()));
+            return Ok(Page::default());
         }
         let limit = remaining.min(ITEMS_PER_TURN.into()) as u32;
         let request = ListDeadLettersRequest { limit, next_token, ..request };
         let page = self.call_as_leader(request).await?;
         let ids = page.dead_letters.into_iter().map(|dead_letter| dead_letter.dead_letter_id);
-        Ok((ids.collect(), page.next_token))
+        Ok(Page::new(ids, page.next_token))
     }
 
     fn ended_before_change(&self, ended_ms: InstantMs) -> bool {

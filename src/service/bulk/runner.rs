@@ -24,7 +24,7 @@ use boomerang_schema::rows::{
 use boomerang_shard::BulkUpdate;
 use boomerang_wire::problems::Code;
 
-use super::items::{CLOCK_SKEW_MS, Items, restarts_items};
+use super::items::{CLOCK_SKEW_MS, Items, Page, restarts_items};
 use super::{RUNNING_MS_MAX, owners_page, read, store};
 use crate::Service;
 use crate::auth::sessions::Session;
@@ -129,8 +129,10 @@ async fn run_turn(service: &Service, term: u64, owner: Owner, change: &BulkChang
     let now_ms = service.node.clock.now_ms();
     let stalled_since_ms = change.progress.stalled_since_ms.unwrap_or(now_ms);
     match result {
-        Ok(cursor) if cursor.is_empty() && needs_second_pass(change) => {
-            BulkProgress { cursor, is_second_pass: true, ..progress }
+        Ok(cursor)
+            if cursor.is_empty() && (progress.has_deeper_jobs || needs_second_pass(change)) =>
+        {
+            BulkProgress { cursor, pass: progress.pass + 1, has_deeper_jobs: false, ..progress }
         }
         Ok(cursor) if cursor.is_empty() => BulkProgress { state: BulkState::Done, ..progress },
         Ok(cursor) => BulkProgress { cursor, ..progress },
@@ -152,8 +154,8 @@ async fn count_ahead(items: &Items<'_>, count: &mut BulkCount) {
             return;
         }
         let page = Box::pin(items.list_page(&count.cursor, count.items)).await;
-        let Ok((ids, cursor)) = page else { return };
-        *count = BulkCount { cursor, items: count.items + ids.len() as u64 };
+        let Ok(Page { ids, next_cursor, .. }) = page else { return };
+        *count = BulkCount { cursor: next_cursor, items: count.items + ids.len() as u64 };
     }
 }
 
@@ -165,7 +167,7 @@ fn needs_second_pass(BulkChange { spec, progress, .. }: &BulkChange) -> bool {
         && matches!(spec.action, BulkAction::Cancel | BulkAction::Pause)
         && !spec.dry_run;
     let has_several_pages = !progress.cursor.is_empty();
-    stops_dispatch && has_several_pages && !progress.is_second_pass
+    stops_dispatch && has_several_pages && progress.pass == 0
 }
 
 fn is_transient(problem: &Problem) -> bool {
@@ -203,7 +205,9 @@ async fn process_page(items: &Items<'_>, progress: &mut BulkProgress) -> Result<
             format!("a bulk trigger must finish within {} hours", RUNNING_MS_MAX / 3_600_000),
         ));
     }
-    let (ids, next_cursor) = Box::pin(items.list_page(&progress.cursor, progress.found)).await?;
+    let Page { ids, next_cursor, has_deeper_jobs } =
+        Box::pin(items.list_page(&progress.cursor, progress.found)).await?;
+    progress.has_deeper_jobs |= has_deeper_jobs;
     if spec.dry_run || ids.is_empty() {
         progress.found += ids.len() as u64;
         return Ok(next_cursor);

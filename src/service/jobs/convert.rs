@@ -211,6 +211,7 @@ pub(crate) fn job_to_proto(
         scheduled_for_ms: spec.scheduled_for_ms,
         step_count,
         children,
+        depth: spec.parent.as_ref().map_or(0, |call| call.ancestors.depth.into()),
         parent: spec.parent.map(|call| call.job.to_string()).unwrap_or_default(),
         failure_handler: spec.failure_handler,
         failure_of: spec.failure_of.map(|failed| failed_job_to_proto(*failed)),

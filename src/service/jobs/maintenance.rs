@@ -16,6 +16,7 @@ use boomerang_schema::keys::Key;
 use boomerang_schema::keys::jobs::DeadlineKind;
 use boomerang_schema::table;
 use boomerang_shard::jobs::{JobReply, JobRequest, Retention, WorkerAction};
+use boomerang_wire::problems::Code;
 use futures::future::join_all;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
@@ -171,8 +172,8 @@ async fn handle_deadlines_in_range(
             }
         }
         for (at_ms, id, reply) in join_all(expirations).await {
-            match reply? {
-                JobReply::Job { job, .. } => {
+            match reply {
+                Ok(JobReply::Job { job, .. }) => {
                     events::report_state_change(node, id, &job);
                     // `is_expired` is about the job's own expiry. Otherwise it was the lease's.
                     if !job.is_expired {
@@ -180,8 +181,11 @@ async fn handle_deadlines_in_range(
                         spans::end_attempt(node, id, &job);
                     }
                 }
-                // The deadline may remain: a cleanup takes several requests, and a lease from an
-                // earlier leader gets a grace period for clock skew. Check it on the next tick.
+                Err(problem) if problem.code != Code::Overloaded => return Err(problem),
+                // The deadline may remain: a cleanup takes several requests, a lease from an
+                // earlier leader gets a grace period for clock skew, and an entry may be full.
+                // Check it on the next tick, and go on, because the later jobs may be another
+                // namespace's.
                 _ => next_ms = next_ms.min(at_ms),
             }
         }

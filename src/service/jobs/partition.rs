@@ -292,23 +292,24 @@ async fn purge(
             while !range.is_empty() {
                 let checks_jobs = has_skipped || !is_first_pass;
                 let read = || purge_page(node, group, &mut range, checks_jobs);
-                let (ids, rows) = node.read_record(partition.namespace.into(), read).await?;
+                let (mut ids, rows) = node.read_record(partition.namespace.into(), read).await?;
                 // Purge at least one job before giving up, so that retries always make progress.
                 let may_stop = purged > 0 || !is_first_pass;
                 if rows > 0 && may_stop && started.elapsed() > PURGE_TIME_LIMIT {
                     return Ok((purged, purged_by_first_pass != Some(purged)));
                 }
                 let mut count = 0;
-                if !ids.is_empty() {
+                while !ids.is_empty() {
                     let client = session.caller.client.clone();
                     let request = JobRequest::Purge(partition, state, ids, client);
                     let page = Box::pin(propose_and_wait(node, group, request));
                     let limiter = node.proposer.limiter();
-                    if let JobReply::Changed(changed) =
-                        limiter.run(partition.namespace, WorkKind::Purge, page).await?
-                    {
-                        count = changed;
-                    }
+                    let reply = limiter.run(partition.namespace, WorkKind::Purge, page).await?;
+                    let JobReply::Purged { count: changed, remaining } = reply else {
+                        unreachable!("unexpected reply to a purge: {reply:?}")
+                    };
+                    count += changed;
+                    ids = remaining;
                 }
                 purged += count;
                 has_skipped |= state.has_ended() && count < rows as u64;

@@ -63,6 +63,13 @@ pub(crate) fn rejection_to_problem(rejection: JobRejection, group: GroupId) -> P
                  it to finish"
             ),
         ),
+        JobRejection::KeyHeldByOtherHandler(holder) => Problem::new(
+            Code::Conflict,
+            format!(
+                "key: the unfinished job {holder} has this key, but another handler; give each \
+                 handler's keys a prefix, or cancel that job"
+            ),
+        ),
         JobRejection::Ordered => ordered_conflict("priority"),
         JobRejection::OwnedByRun(run) => Problem::new(
             Code::Conflict,
@@ -93,6 +100,7 @@ pub(crate) fn rejection_to_problem(rejection: JobRejection, group: GroupId) -> P
             BUSY_RETRY_AFTER,
         ),
         JobRejection::Erasing => ProposeError::Erasing.into(),
+        JobRejection::EntryFull => ProposeError::entry_full().into(),
         JobRejection::OverQuota => Problem::new(Code::LimitReached, "quota exceeded"),
         JobRejection::TooManyCreatedQueues => Problem::new(
             Code::LimitReached,

@@ -293,7 +293,7 @@ fn step_from_proto(
         ("result", !result.is_empty(), kind == Kind::Run),
         ("error", !error.is_empty(), kind == Kind::Run),
         ("elapsed_ms", elapsed_ms > 0, kind == Kind::Run),
-        ("delay_ms", delay_ms.is_some(), is_timed),
+        ("delay_ms", delay_ms.is_some(), is_timed || !error.is_empty()),
         ("due_ms", due_ms > 0, is_timed),
         ("job", job.is_some() || !queue.is_empty(), kind == Kind::Call),
     ] {
@@ -314,6 +314,7 @@ fn step_from_proto(
             error_type: truncate_utf8(error_type, ERROR_TYPE_BYTES_MAX),
             elapsed_ms,
             retry: retry.as_ref().map(retry_from).transpose()?,
+            delay_ms,
         })),
         (Kind::Run, ..) => StepAction::Run {
             result: result.into(),
@@ -499,14 +500,17 @@ pub(super) fn leased_steps(
 }
 
 fn current_step(job: &JobRow, number: u32, mut row: JobStepRow) -> JobStep {
-    if job.steps.as_ref().is_some_and(|steps| steps.entries[number as usize].is_open()) {
+    let entry = job.steps.as_ref().map(|steps| &steps.entries[number as usize]);
+    let started_ms = job.last_attempt.as_ref().map_or(0, |attempt| attempt.started_ms);
+    let in_backoff = entry.is_some_and(|entry| entry.retry_ms > started_ms);
+    if entry.is_some_and(|entry| entry.is_open()) {
         row.state = JobStepState::Pending;
         row.ended_ms = 0;
         if row.error.is_empty() {
             CHILD_CANCELLED.clone_into(&mut row.error);
         }
     }
-    step_to_proto(row)
+    JobStep { in_backoff, ..step_to_proto(row) }
 }
 
 /// `None` if the job has made no call.
@@ -548,6 +552,8 @@ fn step_to_proto(row: JobStepRow) -> JobStep {
         error: row.error,
         error_type: row.error_type,
         failures: row.failures,
+        previously_failed_ms: row.previously_failed_ms,
+        in_backoff: false,
         child: row.child.map(|id| id.to_string()).unwrap_or_default(),
     }
 }

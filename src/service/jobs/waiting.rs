@@ -227,6 +227,9 @@ impl<'a> WaitReasons<'a> {
     /// The first of the jobs that must run in order with this one.
     fn predecessor(&self, group: GroupId, job: &JobRow) -> Result<Option<ItemId>, StoreError> {
         let store = &self.node.store;
+        if job.is_follower && job.failure_handler_job.is_some() {
+            return Ok(job.failure_handler_job);
+        }
         if job.is_follower {
             let hash = KeyKind::Application.hash_key(&job.spec.key).unwrap_or_default();
             let row = Key::job_key(group, job.partition, hash, job.owner.client).read(store)?;
@@ -335,8 +338,8 @@ pub(crate) struct LaneHead {
 }
 
 impl LaneHead {
-    /// When the job started to wait for a worker, or will. A job can be submitted with a due time in
-    /// the past.
+    /// When the job started to wait for a worker, or will. A job can be submitted with a due time
+    /// in the past.
     fn ready_ms(&self) -> InstantMs {
         self.position.due_ms.max(self.position.id.created_at())
     }

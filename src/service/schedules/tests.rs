@@ -47,6 +47,32 @@ async fn wait_for_occurrence(fixture: &TestNode, occurrence: u64) {
         .await;
 }
 
+#[tokio::test(start_paused = true)]
+async fn creating_a_schedule_after_its_end_is_too_late() {
+    let fixture = TestNode::start().await.with_all_shards().await;
+    let end_ms = fixture.node.clock.now_ms() + 2_500;
+    let recurrence = proto::Recurrence { until_ms: end_ms, ..Default::default() };
+    let tasks = [
+        schedule(&Timetable { end_ms: Some(end_ms), ..each_second() }),
+        schedule(&Timetable { at_ms: vec![end_ms], ..Timetable::default() }),
+        Task {
+            repeat_interval_ms: 1_000,
+            recurrence: Some(recurrence.into()),
+            timetable: None,
+            ..schedule(&each_second())
+        },
+    ];
+    sleep(Duration::from_secs(5)).await;
+    for task in tasks {
+        let problem = fixture.call(&fixture.client(), task).await.unwrap_err();
+        assert_problem("an ended schedule", &problem, Code::TooLate, "no due time left");
+    }
+    // Ending a live schedule in that way would leave it running.
+    fixture.call(&fixture.client(), schedule(&each_second())).await.unwrap();
+    let ended = schedule(&Timetable { end_ms: Some(end_ms), ..each_second() });
+    assert!(fixture.call(&fixture.client(), ended).await.unwrap_err().text.contains("never due"));
+}
+
 async fn move_berlin_to_london(fixture: &TestNode) {
     let (_, london) = bundled_zones().find(|(name, _)| *name == "Europe/London").unwrap();
     let zones = vec![proto::ZoneData { name: "Europe/Berlin".into(), tzif: london.into() }];

@@ -418,6 +418,7 @@ fn reply_handler(
                 })
             }
             Ok(Reply::InvalidChange(reason)) => Err(reason.into()),
+            Ok(Reply::ScheduleEnded) => Err(super::planning::schedule_has_ended()),
             Ok(Reply::KeyHeld { id }) if !lacks_idempotency_quota => Err(keys::conflict(id)),
             Ok(Reply::OverQuota | Reply::KeyHeld { .. }) => {
                 Err(shortfall.expect("only a proposal marked as over quota gets this reply").into())

@@ -50,18 +50,31 @@ pub(crate) async fn first_plan(
     if stored.zones().next().is_some() {
         seed_zones(node, session).await?;
     }
+    // Whether the schedule exists with other due times.
+    let mut is_change = false;
     if task.schedule
         && let Some((_, old, _)) = stored_schedule(node, owner, &task.name)?
-        && let Some(old) = old.timetable().filter(|old| old.has_same_due_times(&stored))
     {
-        stored.own.anchor_ms = old.own.anchor_ms;
+        match old.timetable().filter(|old| old.has_same_due_times(&stored)) {
+            Some(old) => {
+                stored.own.anchor_ms = old.own.anchor_ms;
+                is_change = old.own.timetable.end_ms != stored.own.timetable.end_ms;
+            }
+            None => is_change = true,
+        }
     }
     // The time zone may be new.
     let compile = || Ok(node.proposer.calendar().compile(owner.namespace, &stored)?);
     let (compiled, revision) = system_replica::confirm(node, compile).await?;
     let now_ms = node.clock.now_ms();
     let limits = node.config.limits.for_client(session.limits);
-    let is_costly = compiled.next_after(now_ms).is_err();
+    let next_ms = compiled.next_after(now_ms);
+    let Timetable { end_ms, at_ms, .. } = &stored.own.timetable;
+    let has_ended = matches!(next_ms, Ok(None)) && (end_ms.is_some() || !at_ms.is_empty());
+    if task.schedule && has_ended && !is_change {
+        return Err(schedule_has_ended());
+    }
+    let is_costly = next_ms.is_err();
     let due_ms = node
         .proposer
         .calendar()
@@ -86,6 +99,12 @@ pub(crate) async fn first_plan(
         TimetableCursor { next, revision, ..TimetableCursor::after(now_ms) },
         limit_ms,
     )))
+}
+
+/// Not a validation error, because a program that creates its schedules at every startup must be
+/// able to tell it from a mistake.
+pub(crate) fn schedule_has_ended() -> Problem {
+    Problem::new(Code::TooLate, "the schedule has no due time left; nothing was changed")
 }
 
 pub(crate) fn stored_schedule(

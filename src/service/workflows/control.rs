@@ -81,11 +81,13 @@ pub(crate) async fn cancel(
     let mut current_run = run.reload().map_err(after_commit_error)?;
     let stopped = current_run.wait_until(&service.tracker, WAIT_SLICE, |run| match target_step {
         Some(step_ref) => Ok(run.step(step_ref)?.state.has_ended()),
-        None if run.row.spec.compensations.is_empty() => {
-            Ok(matches!(run.row.progress.phase, Phase::Closing | Phase::Ended))
+        // Compensations and jobs that are stopping can take much longer, so do not wait for them.
+        None => {
+            let (progress, compensations) = (&run.row.progress, &run.row.spec.compensations);
+            let is_closed = matches!(progress.phase, Phase::Closing | Phase::Ended);
+            Ok(progress.ended.ended() == compensations.start
+                || (is_closed && compensations.is_empty()))
         }
-        // Compensations can take much longer, so do not wait for them.
-        None => Ok(run.row.progress.ended.ended() == run.row.spec.compensations.start),
     });
     let has_stopped = stopped.await.map_err(after_commit_error)?;
     let state = run_state(&current_run.row.progress, service.node.clock.now_ms()).into();

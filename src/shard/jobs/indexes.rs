@@ -230,6 +230,7 @@ impl Shard<'_, '_> {
             steps.suspension = Suspension::None;
         }
         self.release_job_key(id, job, true)?;
+        self.release_retried_job(id, job)?;
         let is_discarded = job.spec.task.is_none()
             && job.spec.failure_of.is_none()
             && job.spec.tags.labels().iter().any(|(key, _)| key == DISCARD_LABEL);

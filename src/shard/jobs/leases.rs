@@ -92,16 +92,25 @@ fn raise_linger_and_wake(job: &mut JobRow, linger_ms: u64, now_ms: InstantMs) {
     wake_now(job, now_ms);
 }
 
-/// When to retry a job whose attempt has failed, or `None` if it has no attempts left. If a durable
-/// step is to be retried, its backoff applies instead, and the retry is counted as the step's.
-fn plan_retry(id: ItemId, job: &mut JobRow, now_ms: InstantMs) -> Option<InstantMs> {
+/// When to retry a job whose attempt has failed, or `None` if it has no attempts left. The worker's
+/// `requested_ms` moves a retry, but cannot add one.
+///
+/// If a durable step is to be retried, the steps decide instead, and the retry counts as the
+/// step's.
+fn plan_retry(
+    id: ItemId,
+    job: &mut JobRow,
+    requested_ms: Option<InstantMs>,
+    now_ms: InstantMs,
+) -> Option<InstantMs> {
     let attempt = job.own_attempt();
-    if let Some(steps) = job.steps.as_mut().filter(|steps| steps.retry_ms.is_some()) {
+    if let Some(steps) = job.steps.as_mut().filter(|steps| steps.has_step_to_retry) {
         steps.step_retries += 1;
-        return steps.retry_ms;
+        return Some(suspend(job, now_ms));
     }
     let random = deterministic_random(id, 0, attempt.into());
-    job.spec.retry.next_due(attempt, now_ms, None, random)
+    let retry_ms = job.spec.retry.next_due(attempt, now_ms, None, random)?;
+    Some(requested_ms.unwrap_or(retry_ms))
 }
 
 impl Shard<'_, '_> {
@@ -126,6 +135,11 @@ impl Shard<'_, '_> {
             // Since the leader chose it, the job may have left the queue or been replaced.
             let unchanged = self.job(id)?.filter(|job| job.is_in_lane() && job.number == number);
             let Some(mut job) = unchanged else { continue };
+            if self.entry_size.is_full_for(job.owner.namespace) {
+                self.emit_job_waiting(id, &job);
+                continue;
+            }
+            self.entry_size.count_row(&job);
             if has_expired(&job, now_ms) {
                 self.expire_job(id, &mut job)?;
                 claimed.push((id, job));
@@ -179,7 +193,7 @@ impl Shard<'_, '_> {
         if let Some(steps) = &mut job.steps {
             steps.suspension = Suspension::None;
             steps.has_unseen_end = false;
-            steps.retry_ms = None;
+            steps.has_step_to_retry = false;
             steps.advance_failures(FailureStage::Unseen, FailureStage::Seen);
             if Fault::ForgetStep.is_on() {
                 steps.entries.pop_if(|entry| entry.kind == JobStepKind::Run);
@@ -320,8 +334,9 @@ impl Shard<'_, '_> {
         Ok(attempt.claim)
     }
 
-    fn job_for_lease(&self, lease: Lease) -> Result<Option<JobRow>, StoreError> {
-        Ok(self.job(lease.id)?.filter(|job| job.owner.namespace == lease.holder.namespace))
+    fn job_for_lease(&mut self, lease: Lease) -> Result<Option<JobRow>, StoreError> {
+        let job = self.job(lease.id)?.filter(|job| job.owner.namespace == lease.holder.namespace);
+        Ok(job.inspect(|job| self.entry_size.count_row(job)))
     }
 
     fn is_lease_valid(&self, lease: Lease, job: &JobRow) -> bool {
@@ -331,7 +346,7 @@ impl Shard<'_, '_> {
     }
 
     /// Returns the job if the lease is valid.
-    pub(super) fn leased_job(&self, lease: Lease) -> Result<Option<JobRow>, StoreError> {
+    pub(super) fn leased_job(&mut self, lease: Lease) -> Result<Option<JobRow>, StoreError> {
         Ok(self.job_for_lease(lease)?.filter(|job| self.is_lease_valid(lease, job)))
     }
 
@@ -412,11 +427,7 @@ impl Shard<'_, '_> {
             }
             Report::Suspend => (JobAttemptState::Released, Some(suspend(&mut job, now_ms))),
             Report::FailPermanently => (failure_state, None),
-            Report::Fail => {
-                // The worker's delay moves a retry, but cannot add one.
-                let retry_ms = plan_retry(id, &mut job, now_ms);
-                (failure_state, retry_ms.map(|retry_ms| requested_due_ms.unwrap_or(retry_ms)))
-            }
+            Report::Fail => (failure_state, plan_retry(id, &mut job, requested_due_ms, now_ms)),
         };
         job.attempt_bytes += (output.bytes() + error.len()) as u64;
         let attempt = job.last_attempt.as_mut().expect("the job is running");
@@ -474,6 +485,7 @@ impl Shard<'_, '_> {
         let Some(mut job) = self.job(id)? else {
             return self.continue_step_removal(id).map(|()| JobReply::Changed(0));
         };
+        self.entry_size.count_row(&job);
         if job.state.has_ended() {
             return self.cancel_calls(id, job).map(|()| JobReply::Changed(0));
         }

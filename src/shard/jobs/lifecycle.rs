@@ -69,7 +69,9 @@ impl Shard<'_, '_> {
             JobRequest::Trim(partition, retention, parents) => {
                 self.trim(partition, retention, &parents)
             }
-            JobRequest::Purge(_, state, jobs, by) => self.purge_jobs(state, jobs, &by),
+            JobRequest::Purge(partition, state, jobs, by) => {
+                self.purge_jobs(partition, state, jobs, &by)
+            }
             JobRequest::PutQueue(namespace, name, version, settings) => {
                 self.put_queue(namespace, name, version, settings, None)
             }
@@ -102,7 +104,7 @@ impl Shard<'_, '_> {
         self.rows.reserve(submit.jobs.len() * ROWS_PER_JOB);
     }
 
-    pub(super) fn job(&self, id: ItemId) -> Result<Option<JobRow>, StoreError> {
+    pub(crate) fn job(&self, id: ItemId) -> Result<Option<JobRow>, StoreError> {
         self.rows.get(&Key::job(self.group, id))
     }
 
@@ -135,6 +137,9 @@ impl Shard<'_, '_> {
         if self.is_erasing(partition.namespace, Some(&spec.tags)) {
             return Ok(Err(JobRejection::Erasing));
         }
+        if self.entry_size.is_full_for(partition.namespace) {
+            return Ok(Err(JobRejection::EntryFull));
+        }
         let idempotency = KeyKind::Idempotency
             .hash_key(&spec.idempotency_key)
             .filter(|_| !Fault::SkipIdempotency.is_on())
@@ -150,8 +155,16 @@ impl Shard<'_, '_> {
             None => (SubmitOutcome::Created, None),
             Some(id) => {
                 let mut job = self.rows.require(&Key::job(self.group, id))?;
+                self.entry_size.count_row(&job);
+                // Two kinds of job have the same key by accident, and one would be lost.
+                let handlers = [&job.spec.handler, &spec.handler];
+                if handlers[0] != handlers[1] && handlers.iter().all(|name| !name.is_empty()) {
+                    return Ok(Err(JobRejection::KeyHeldByOtherHandler(id)));
+                }
                 match on_conflict {
                     OnConflict::Reject => return Ok(Err(JobRejection::KeyHeld(id))),
+                    // The new job would be lost together with the holder.
+                    OnConflict::Keep if job.cancelling => (SubmitOutcome::Follower, None),
                     OnConflict::Keep => {
                         if let Some(key) = idempotency {
                             self.count_job(&job, -1)?;
@@ -245,6 +258,7 @@ impl Shard<'_, '_> {
         }
         let Some(failure) = failed.failure() else { return Ok(()) };
         let JobInputRow(input) = self.rows.require(&Key::job_input(self.group, failed_id))?;
+        self.entry_size.count(failed.owner.namespace, input.len());
         let input = job_input_for_handler(input, handler.clone());
         let failure_of = FailedJob { id: failed_id, is_cancelled, error: failure.text };
         let spec = JobSpec {
@@ -275,6 +289,22 @@ impl Shard<'_, '_> {
         self.store_new_job(id, &mut job, input)
     }
 
+    /// If `ended` is a failure handler, lets the retry that has waited for it start.
+    pub(super) fn release_retried_job(
+        &mut self,
+        ended_id: ItemId,
+        ended: &JobRow,
+    ) -> Result<(), StoreError> {
+        let Some(FailedJob { id, .. }) = ended.spec.failure_of.as_deref() else { return Ok(()) };
+        let is_waiting =
+            |job: &JobRow| job.is_follower && job.failure_handler_job == Some(ended_id);
+        let Some(mut job) = self.job(*id)?.filter(is_waiting) else { return Ok(()) };
+        self.unindex_job(*id, &job)?;
+        job.failure_handler_job = None;
+        job.is_follower = false;
+        self.store_job(*id, &mut job)
+    }
+
     /// Handles a submission whose idempotency key the job `id` already holds.
     fn resubmit(
         &mut self,
@@ -285,6 +315,7 @@ impl Shard<'_, '_> {
         is_precancelled: bool,
     ) -> Result<Result<Submitted, JobRejection>, StoreError> {
         let mut job = self.rows.require(&Key::job(self.group, id))?;
+        self.entry_size.count_row(&job);
         if job.owner != owner {
             return Ok(Err(JobRejection::InUse));
         }
@@ -332,7 +363,10 @@ impl Shard<'_, '_> {
         action: impl FnOnce(&mut Self, JobRow) -> Result<JobReply, StoreError>,
     ) -> Result<JobReply, StoreError> {
         match self.job(id)?.filter(|job| access_scope.contains(job.controller())) {
-            Some(job) => action(self, job),
+            Some(job) => {
+                self.entry_size.count_row(&job);
+                action(self, job)
+            }
             None => Ok(JobReply::Rejected(JobRejection::NotFound)),
         }
     }
@@ -393,7 +427,13 @@ impl Shard<'_, '_> {
                 true if job.suspension() == Suspension::UntilDue => {
                     self.move_timeout(id, &mut job, due_ms)?;
                 }
-                true => job.due_ms = due_ms,
+                true => {
+                    job.due_ms = due_ms;
+                    if let Some(steps) = &mut job.steps {
+                        steps.skip_backoffs();
+                        steps.suspension = Suspension::None;
+                    }
+                }
                 false => job.set_first_due(due_ms),
             }
         }
@@ -468,14 +508,18 @@ impl Shard<'_, '_> {
         job: &mut JobRow,
         payload: Option<Bytes>,
     ) -> Result<(), StoreError> {
-        // The handler would undo what the retry does.
-        if let Some(handler_id) = job.failure_handler_job.take()
+        // The handler would undo what the retry does, so the job also waits until it has stopped.
+        let mut running_handler = None;
+        if let Some(handler_id) = job.failure_handler_job
             && let Some(mut handler_job) = self.job(handler_id)?
         {
             self.stop_job(handler_id, &mut handler_job, None)?;
+            running_handler = handler_job.cancelling.then_some(handler_id);
         }
         self.acquire_job_key(id, job)?;
         self.unindex_job(id, job)?;
+        job.failure_handler_job = running_handler;
+        job.is_follower = running_handler.is_some();
         if let Some(steps) = job.steps.as_mut().filter(|_| job.state == JobState::Cancelled) {
             // No failure has ended the job, and the cancellation may have interrupted a fallback.
             steps.advance_failures(FailureStage::Seen, FailureStage::Survived);
@@ -492,7 +536,9 @@ impl Shard<'_, '_> {
         if let Some(steps) = &mut job.steps {
             steps.reopen();
         }
-        job.set_first_due(self.meta.now_ms);
+        // A job that was cancelled before its due time still waits for that time.
+        let due_ms = if job.has_started() { 0 } else { job.due_ms };
+        job.set_first_due(due_ms.max(self.meta.now_ms));
         job.update_lane();
         if let Some(payload) = payload {
             self.replace_job_payload(id, job, payload)?;
@@ -532,13 +578,18 @@ impl Shard<'_, '_> {
 
     fn purge_jobs(
         &mut self,
+        partition: Partition,
         state: JobState,
         jobs: Vec<ItemId>,
         by: &ClientId,
     ) -> Result<JobReply, StoreError> {
         let mut purged = 0;
-        for id in jobs {
+        let mut jobs = jobs.into_iter();
+        while !self.entry_size.is_full_for(partition.namespace)
+            && let Some(id) = jobs.next()
+        {
             let Some(mut job) = self.job(id)?.filter(|job| job.state == state) else { continue };
+            self.entry_size.count_row(&job);
             if state.has_ended() {
                 purged += u64::from(self.discard_job(id, job)?);
             } else if state == JobState::Running || job.spec.waiter.is_some() || job.is_referenced()
@@ -550,7 +601,7 @@ impl Shard<'_, '_> {
                 purged += 1;
             }
         }
-        Ok(JobReply::Changed(purged))
+        Ok(JobReply::Purged { count: purged, remaining: jobs.collect() })
     }
 
     fn trim(

@@ -473,6 +473,11 @@ pub enum JobReply {
     },
     /// Number of jobs, queues or workers that were changed or removed.
     Changed(u64),
+    /// `count` jobs were removed or cancelled. The `remaining` ones need another log entry.
+    Purged {
+        count: u64,
+        remaining: Vec<ItemId>,
+    },
     /// The worker is registered and alive. `became_alive` is true if the worker is new or had been
     /// marked dead.
     Alive {
@@ -518,6 +523,8 @@ pub enum JobRejection {
     InUse,
     /// This unfinished job holds the key.
     KeyHeld(ItemId),
+    /// Like `KeyHeld`, whatever the request's `on_conflict`, because that job has another handler.
+    KeyHeldByOtherHandler(ItemId),
     /// The job cannot get a priority, because it is in an ordered queue.
     Ordered,
     /// The job cannot be retried, because it belongs to a step of this workflow run.
@@ -538,6 +545,8 @@ pub enum JobRejection {
     Closed,
     /// One of the job's labels is being erased.
     Erasing,
+    /// Like [`Reply::EntryFull`](crate::Reply::EntryFull), for one job of a submission.
+    EntryFull,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

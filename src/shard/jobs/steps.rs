@@ -79,6 +79,8 @@ pub struct StepFailure {
     pub elapsed_ms: u64,
     /// `None` means the job's policy.
     pub retry: Option<Retry>,
+    /// Moves the retry, if the policy allows one.
+    pub delay_ms: Option<u64>,
 }
 
 impl NewStep {
@@ -204,12 +206,20 @@ pub(super) fn suspend(job: &mut JobRow, now_ms: InstantMs) -> InstantMs {
     let Some(steps) = job.steps.as_mut().filter(|steps| !steps.has_unseen_end) else {
         return now_ms;
     };
-    if let Some(retry_ms) = steps.retry_ms {
-        return retry_ms;
+    // If a step was due before this attempt and is still pending, the handler no longer asks for
+    // it. It must not wake the job again. But a retry without a backoff is due at the very start.
+    let timeout_ms = next_timeout(steps, started_ms).map(|(until_ms, _)| until_ms);
+    let earliest_ms = started_ms + u64::from(!steps.has_step_to_retry);
+    let retries = steps.entries.iter().map(|entry| entry.retry_ms);
+    let retry_ms = retries.filter(|retry_ms| *retry_ms >= earliest_ms.max(1)).min();
+    if let Some(retry_ms) = retry_ms {
+        steps.suspension = Suspension::Backoff;
+        return timeout_ms.map_or(retry_ms, |timeout_ms| timeout_ms.min(retry_ms));
     }
-    // If a step timed out before this attempt and is still pending, the handler no longer asks for
-    // it. It must not wake the job again.
-    if let Some((until_ms, _)) = next_timeout(steps, started_ms) {
+    if steps.has_step_to_retry {
+        return now_ms;
+    }
+    if let Some(until_ms) = timeout_ms {
         steps.suspension = Suspension::UntilDue;
         return until_ms;
     }
@@ -236,7 +246,7 @@ pub(super) fn wake_now(job: &mut JobRow, now_ms: InstantMs) {
     steps.has_unseen_end = true;
     match std::mem::take(&mut steps.suspension) {
         Suspension::None => {}
-        Suspension::UntilDue => job.due_ms = job.due_ms.min(now_ms),
+        Suspension::UntilDue | Suspension::Backoff => job.due_ms = job.due_ms.min(now_ms),
         Suspension::Indefinite => job.due_ms = now_ms,
     }
 }
@@ -279,6 +289,7 @@ impl Shard<'_, '_> {
             pending: None,
             signal_hash: None,
             failure: None,
+            retry_ms: 0,
         });
         u32::try_from(steps.entries.len() - 1).expect("the number of steps is limited")
     }
@@ -309,6 +320,8 @@ impl Shard<'_, '_> {
             JobStepState::Pending if row.kind == JobStepKind::Run => Some(FailureStage::Retrying),
             _ => None,
         };
+        let is_retrying = entry.failure == Some(FailureStage::Retrying);
+        entry.retry_ms = row.until_ms.filter(|_| is_retrying).unwrap_or(0);
         request
     }
 
@@ -483,6 +496,10 @@ impl Shard<'_, '_> {
                 self.remove_if_present(task)?;
             }
             row.child = old.child;
+            row.previously_failed_ms = match old.previously_failed_ms {
+                0 if old.state == JobStepState::Failed => old.ended_ms,
+                earlier_ms => earlier_ms,
+            };
             row.failures = if is_retrying { old.failures } else { 0 };
         }
         let number = stored.unwrap_or_else(|| Self::add_step(steps, &row));
@@ -495,7 +512,7 @@ impl Shard<'_, '_> {
                 row.result = result;
             }
             StepAction::Fail(failure) => {
-                let StepFailure { error, error_type, elapsed_ms, retry } = *failure;
+                let StepFailure { error, error_type, elapsed_ms, retry, delay_ms } = *failure;
                 row.started_ms = start_of(id, elapsed_ms, now_ms);
                 row.error = error;
                 row.error_type = error_type;
@@ -504,11 +521,12 @@ impl Shard<'_, '_> {
                 let random = deterministic_random(id, number.into(), row.failures.into());
                 let next_ms =
                     retry.unwrap_or(job.spec.retry).next_due(row.failures, now_ms, None, random);
+                let requested_ms = delay_ms.map(|delay_ms| now_ms.saturating_add(delay_ms));
+                let next_ms = next_ms.map(|next_ms| requested_ms.unwrap_or(next_ms));
                 row.until_ms = next_ms.filter(|next_ms| {
                     job.spec.retry_until_ms.is_none_or(|end_ms| *next_ms < end_ms)
                 });
-                // If several steps fail in one attempt, no backoff is cut short.
-                steps.retry_ms = steps.retry_ms.max(row.until_ms);
+                steps.has_step_to_retry |= row.until_ms.is_some();
                 if row.until_ms.is_none() {
                     row.state = JobStepState::Failed;
                     row.ended_ms = now_ms;
@@ -631,6 +649,10 @@ impl Shard<'_, '_> {
                 row.started_ms = now_ms;
                 self.put_job_step(id, steps, (number, row.bytes()), &row);
             }
+        }
+        steps.skip_backoffs();
+        if steps.suspension == Suspension::Backoff {
+            job.due_ms = job.due_ms.min(now_ms);
         }
         if steps.suspension == Suspension::UntilDue {
             job.due_ms = next_timeout(steps, 0).map_or(now_ms, |(until_ms, _)| until_ms);

@@ -4,6 +4,7 @@
 pub(crate) mod flow_control;
 mod history;
 mod ids;
+mod large_jobs;
 mod pile_up;
 mod prefetch;
 pub(crate) mod steps;
@@ -278,6 +279,20 @@ impl TestShard {
         self.check_prefetched(&request, &jobs_before)?;
         let now_ms = self.meta.now_ms;
         match (request, reply) {
+            (JobRequest::Submit(submit), JobReply::Submitted(results)) => {
+                let is_lost =
+                    |new: &Submitted| new.outcome == SubmitOutcome::Duplicate && new.job.cancelling;
+                if submit.jobs[0].spec.idempotency_key.is_empty()
+                    && results.iter().flatten().any(is_lost)
+                {
+                    return Err("a job that is being cancelled has absorbed a new one".into());
+                }
+            }
+            (JobRequest::Retry(id, _), JobReply::Job { job, .. })
+                if !job.has_started() && job.due_ms < jobs_before[&id].due_ms =>
+            {
+                return Err(format!("the retry of {id} has made it due early"));
+            }
             (JobRequest::Claim(claim), JobReply::Claimed(claimed)) => {
                 for (id, job) in claimed.into_iter().filter(|(_, job)| !job.is_expired) {
                     self.check_claim(&claim, id, &job)?;
@@ -352,7 +367,15 @@ impl TestShard {
         }
         for (id, job) in jobs.iter().filter(|(_, job)| !job.state.has_ended()) {
             let handler_job = before.get(id).and_then(|job| jobs.get(&job.failure_handler_job?));
-            assert_eq!(job.failure_handler_job, None);
+            let is_handler_running = |handler: &JobRow| {
+                handler.running().is_some()
+                    && handler.spec.failure_of.as_ref().is_some_and(|failed| failed.id == *id)
+            };
+            let running_handler = job.failure_handler_job.map(|id| &jobs[&id]);
+            assert!(running_handler.is_none_or(|handler| is_handler_running(handler)));
+            if job.is_in_lane() && jobs.values().any(is_handler_running) {
+                return Err(format!("the retry of {id} may overtake its failure handler"));
+            }
             if handler_job.is_some_and(|job| !job.state.has_ended() && !job.cancelling) {
                 return Err(format!("the retry of {id} has not cancelled its failure handler"));
             }
@@ -439,7 +462,7 @@ impl TestShard {
         assert!(
             match unfinished[..] {
                 [] => true,
-                [job] => !job.is_follower,
+                [job] => !job.is_follower || job.failure_handler_job.is_some(),
                 [first, second] =>
                     first.has_started() && second.is_follower && !second.has_started(),
                 _ => false,

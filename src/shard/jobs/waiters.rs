@@ -32,6 +32,7 @@ impl Shard<'_, '_> {
             }
             _ => Bytes::new(),
         };
+        self.entry_size.count(job.owner.namespace, output.len());
         let notification = Notification {
             waiter,
             target: id,

@@ -4,10 +4,10 @@
 //! ordinary steps, in reverse topological order. They have no edges: once the ordinary steps have
 //! ended, [`Progress::compensation`] visits them one at a time.
 //!
-//! A job or child run can go on executing after its step was cancelled or timed out. In a run that
-//! has compensations or a waiter, such a step is *stopping*: it has ended, but keeps its task until
-//! that task reports the end of the job or child run. While a step is stopping, no compensation
-//! starts and the run does not end.
+//! A job or child run can go on executing after its step was cancelled or timed out. If anything
+//! may follow the run's steps, such a step is *stopping*: it has ended, but keeps its task until
+//! that task reports the end of the job or child run. While a step is stopping, neither a
+//! compensation nor `finally` starts, and the run does not end.
 //!
 //! [`Progress::compensation`]: boomerang_schema::rows::workflows::Progress::compensation
 
@@ -29,8 +29,9 @@ impl Driver<'_, '_, '_> {
 
     /// Whether a step that ends now must wait for its job or child run to stop.
     pub fn waits_for_stops(&self) -> bool {
-        (!self.spec.compensations.is_empty() || self.run.waiter.is_some())
-            && self.may_wait_for_stops()
+        let has_cleanup = !self.spec.compensations.is_empty() || self.spec.finally.is_some();
+        let holds_key = self.spec.key.is_some() || self.spec.concurrency_limit.is_some();
+        (has_cleanup || holds_key || self.run.waiter.is_some()) && self.may_wait_for_stops()
     }
 
     pub fn may_wait_for_stops(&self) -> bool {

@@ -237,7 +237,8 @@ impl Driver<'_, '_, '_> {
             stored_bytes,
             parent_retries,
             quotas,
-            due_ms: self.now_ms,
+            // A run that was cancelled before its due time still waits for that time.
+            due_ms: self.now_ms.max(previous.due_ms),
             ..Progress::default()
         };
         if compensation.is_some() {
@@ -252,7 +253,10 @@ impl Driver<'_, '_, '_> {
         self.delete(Key::run_output, 0);
         self.record(from.map(StepRef::from), "retried", "", Some(caller));
         self.take_key()?;
-        self.activate()?;
+        match self.run.due_ms > self.now_ms {
+            true => self.run.phase = Phase::Scheduled,
+            false => self.activate()?,
+        }
         Ok(None)
     }
 

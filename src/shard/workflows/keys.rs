@@ -29,7 +29,8 @@ impl Driver<'_, '_, '_> {
     }
 
     pub fn has_predecessor(&self) -> Result<bool, StoreError> {
-        Ok(self.app_key_row()?.is_some_and(|(_, row)| row.predecessor.is_some()))
+        let predecessor = self.app_key_row()?.and_then(|(_, row)| row.predecessor);
+        Ok(predecessor.is_some_and(|id| id != self.id))
     }
 
     /// Applies a new run's `on_conflict` if its key has a holder. Returns `None` if the new run
@@ -46,7 +47,14 @@ impl Driver<'_, '_, '_> {
             (OnConflict::Reject, _) => {
                 return Ok(Some(RunReply::Rejected(RunRejection::KeyInUse(holder_id))));
             }
-            (OnConflict::Keep, _) => false,
+            (OnConflict::Keep, _) => {
+                let holder = Driver::open_existing(self.shard, holder_id)?;
+                // The new run would be lost together with the holder.
+                if holder.run.verdict == Some(StepState::Cancelled) {
+                    return Ok(None);
+                }
+                false
+            }
             (OnConflict::Replace, None) => return Ok(None),
             (OnConflict::Replace, Some(input)) => {
                 let holder = Driver::open_existing(self.shard, holder_id)?;
@@ -104,8 +112,8 @@ impl Driver<'_, '_, '_> {
         Ok(true)
     }
 
-    /// Records in the key's row that this run has ended, and wakes the run's follower. The key still
-    /// refers to the run afterwards if `is_retained`.
+    /// Records in the key's row that this run has ended, and wakes the run's follower. The key
+    /// still refers to the run afterwards if `is_retained`.
     pub fn release_key(&mut self, is_retained: bool) -> Result<(), StoreError> {
         let Some((key, mut row)) = self.app_key_row()? else { return Ok(()) };
         row.last_finished = is_retained.then_some(self.id).or(row.last_finished);

@@ -757,10 +757,9 @@ fn cancelling_run_cancels_jobs_and_runs_only_finally() {
         "a step's task must not be cancellable directly"
     );
     assert_eq!([shard.control(id, cancel()), shard.control(id, cancel())], [RunReply::Done; 2]);
-    assert_eq!(shard.apply(vec![in_flight.settle(true)]), [Reply::Stale]);
-    let mut called = shard.run_until_idle(&[]);
-    called.sort();
-    assert_eq!(called, ["cancel job", "finally"]);
+    shard.apply(vec![in_flight.settle(true)]);
+    let called = shard.run_until_idle(&[]);
+    assert_eq!(called, ["cancel job", "finally"], "`finally` must wait for the job to stop");
     let ends: Vec<_> = shard.steps(id).iter().map(|step| (step.state, step.attempts)).collect();
     assert_eq!(ends, [(Cancelled, 1), (Cancelled, 1), (Cancelled, 0), (Succeeded, 1)]);
     assert_eq!(shard.outcome(id), Some(Cancelled));

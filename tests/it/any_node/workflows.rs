@@ -266,12 +266,15 @@ pub async fn run_is_paused_and_cancelled_then_queued_run_starts(nodes: &Nodes<'_
     run.post("/signals/go", json!({}), 204).await;
     run.wait_for_step("out", "ready").await;
     run.post("/resume", json!({}), 200).await;
-    claim(nodes).await;
+    let lease = claim(nodes).await;
     let cancelled = json!({"in_flight": true, "not_started": ["last"], "possibly_in_flight": ["out"], "not_started_count": 1, "possibly_in_flight_count": 1});
     let response = run.post("/cancel", json!({"reason": "withdrawn"}), 200).await;
     for (field, value) in cancelled.as_object().unwrap() {
         assert_eq!(&response[field], value, "{response}");
     }
+    assert_eq!(nodes.get(&queued_run.path("")).await["state"], "queued", "the job still runs");
+    let fail = format!("/v1/jobs/{}/fail", text(&lease["job"]["id"]));
+    nodes.post(&fail, json!({"token": lease["token"], "error": "stopped"}), 200).await;
     assert_eq!(receiver.next().await.payload, r#""cancelled""#);
     run.expect_final_state("cancelled").await;
     assert_eq!(run.post("/pause", json!({}), 409).await["code"], "too_late");

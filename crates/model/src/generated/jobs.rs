@@ -556,6 +556,8 @@ pub struct Job {
     pub failure_of: Option<FailedJob>,
     /// How often workers have claimed the job. Unlike `attempt`, it also grows after a release.
     pub claim: u32,
+    /// The number of jobs above this one: 0 without a `parent`, 1 for a child, and so on.
+    pub depth: u32,
     /// Most recent progress reported by a heartbeat of any attempt.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<Value>)]
@@ -618,6 +620,7 @@ impl Job {
             failure_handler: message.failure_handler,
             failure_of: message.failure_of.map(FailedJob::from),
             claim: message.claim,
+            depth: message.depth,
             progress: Default::default(),
             progress_base64: Default::default(),
             last_attempt: Default::default(),
@@ -653,6 +656,12 @@ pub struct JobStep {
     pub error_type: String,
     /// How often the function has failed.
     pub failures: u32,
+    /// When the step had failed, if a retry of the job has reopened it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub previously_failed: Option<Instant>,
+    /// Set if the function has failed, and the job's latest attempt started during its backoff. The
+    /// worker must then treat the step as pending, without executing or recording it.
+    pub in_backoff: bool,
     /// The function's result, the signal's payload, or the child job's result.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<Value>)]
@@ -676,6 +685,8 @@ impl JobStep {
             child: message.child,
             error_type: message.error_type,
             failures: message.failures,
+            previously_failed: Instant::unless_zero(message.previously_failed_ms),
+            in_backoff: message.in_backoff,
             result: Default::default(),
             result_base64: Default::default(),
         }
@@ -2273,7 +2284,8 @@ pub struct NewJobStep {
     pub result: Option<Box<RawValue>>,
     /// Only for a run: how long the function took.
     pub elapsed: Option<Span>,
-    /// The duration of a sleep, or the timeout of a wait. Set at most one of `delay` and `due`.
+    /// The duration of a sleep, or the timeout of a wait. With `error`, it replaces the backoff.
+    /// Set at most one of `delay` and `due`.
     pub delay: Option<Span>,
     /// When a sleep ends or a wait times out.
     pub due: Option<Instant>,

@@ -505,7 +505,8 @@ pub struct StoreLineage {
     /// Random and never 0. It changes whenever the node loses state.
     #[prost(uint64, tag = "1")]
     pub store_id: u64,
-    /// The latest starts of the node on this store, oldest first. A start is listed once it is verified.
+    /// The latest starts of the node on this store, oldest first. A start is listed once it is
+    /// verified.
     #[prost(message, repeated, tag = "2")]
     pub starts: ::prost::alloc::vec::Vec<StoreStart>,
     /// The number of log writes that the store has synced, up to the end of the last listed start.
@@ -665,6 +666,9 @@ pub struct GroupMember {
     /// the leader reports it.
     #[prost(bool, tag = "5")]
     pub stuck: bool,
+    /// A lower bound for the size of the entries that the member lacks. Only the leader reports it.
+    #[prost(uint64, tag = "6")]
+    pub lag_bytes: u64,
 }
 /// Asks the leader of a group to append a digest marker to its log. Each replica takes a snapshot
 /// of its state when it applies the marker.
@@ -832,8 +836,8 @@ pub struct RecoveryResponse {
     #[prost(bytes = "bytes", tag = "1")]
     pub result: ::prost::bytes::Bytes,
 }
-/// A request that a node sends to a shard's leader on behalf of a client. The receiver executes it if
-/// it leads the shard, and never forwards it again.
+/// A request that a node sends to a shard's leader on behalf of a client. The receiver executes it
+/// if it leads the shard, and never forwards it again.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ForwardRequest {

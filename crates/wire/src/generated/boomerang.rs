@@ -1193,7 +1193,8 @@ pub struct Task {
     #[prost(message, optional, tag = "28")]
     pub recurrence: ::core::option::Option<Recurrence>,
     /// Makes the create request safe to retry. Unlike with an idempotency key, the server can discard
-    /// its record as soon as the client confirms the response. Cannot be combined with `idempotency_key`.
+    /// its record as soon as the client confirms the response. Cannot be combined with
+    /// `idempotency_key`.
     #[prost(message, optional, tag = "29")]
     pub origin: ::core::option::Option<Origin>,
     #[prost(message, optional, tag = "30")]
@@ -1836,8 +1837,8 @@ pub struct CreateTasksRequest {
     #[prost(message, repeated, tag = "1")]
     pub tasks: ::prost::alloc::vec::Vec<Task>,
     /// The `Origin` of the first task. Each following task takes the next sequence number. A task with
-    /// its own `idempotency_key` or `origin` is deduplicated by that field instead, but still takes up a
-    /// number.
+    /// its own `idempotency_key` or `origin` is deduplicated by that field instead, but still takes up
+    /// a number.
     #[prost(message, optional, tag = "2")]
     pub origin: ::core::option::Option<Origin>,
 }
@@ -2752,8 +2753,8 @@ pub struct PutNamespaceRequest {
     #[prost(message, optional, tag = "20")]
     pub callback_allow: ::core::option::Option<put_namespace_request::Networks>,
     /// `true` suspends an existing namespace, and `false` resumes it. While it is suspended, its
-    /// clients are rejected, no task is delivered and no job is leased. Its data stays. If absent, this
-    /// is left unchanged.
+    /// clients are rejected, no task is delivered and no job is leased. Its data stays. If absent,
+    /// this is left unchanged.
     #[prost(bool, optional, tag = "21")]
     pub suspended: ::core::option::Option<bool>,
 }
@@ -3326,8 +3327,8 @@ pub struct Destination {
 pub struct DestinationSettings {
     /// An `http`, `https`, `grpc`, `tcp` or `udp` URL, or a broker: `nats://SERVERS/SUBJECT`,
     /// `kafka://SERVERS/TOPIC` or `amqp://SERVERS/VHOST?exchange=E&routing_key=K`. The schemes
-    /// `nats+tls`, `kafka+tls` and `amqps` use TLS. It must not contain credentials. A broker must be in
-    /// the namespace's `callback_allow` or the server's `--callback-allow`.
+    /// `nats+tls`, `kafka+tls` and `amqps` use TLS. It must not contain credentials. A broker must be
+    /// in the namespace's `callback_allow` or the server's `--callback-allow`.
     #[prost(string, tag = "1")]
     pub url: ::prost::alloc::string::String,
     /// HTTP only: the method for callbacks that set none. Default: `POST`.
@@ -6275,6 +6276,9 @@ pub struct Job {
     /// How often workers have claimed the job. Unlike `attempt`, it also grows after a release.
     #[prost(uint32, tag = "41")]
     pub claim: u32,
+    /// The number of jobs above this one: 0 without a `parent`, 1 for a child, and so on.
+    #[prost(uint32, tag = "42")]
+    pub depth: u32,
 }
 /// Nested message and enum types in `Job`.
 pub mod job {
@@ -6913,8 +6917,8 @@ pub struct Lease {
     /// suspending the job. It is the highest value that an earlier attempt has reported.
     #[prost(uint64, tag = "5")]
     pub linger_ms: u64,
-    /// Set by `boomerang dev --replay-steps`. Recording a result then returns a pending step. The worker
-    /// should fail the job if its handler does not reach every stored run.
+    /// Set by `boomerang dev --replay-steps`. Recording a result then returns a pending step. The
+    /// worker should fail the job if its handler does not reach every stored run.
     #[prost(bool, tag = "6")]
     pub replays: bool,
     /// Only after `prefetch`: the worker must not start the job until a heartbeat has succeeded
@@ -6996,9 +7000,9 @@ pub struct FinishJobRequest {
     /// a response with status 429. If the job has no concurrency key, only the job is delayed.
     #[prost(enumeration = "finish_job_request::Scope", tag = "11")]
     pub scope: i32,
-    /// Only with `SUSPEND`: a branch of the handler has reached a step too late, so later attempts must
-    /// wait this long for it, up to a minute. A higher value than before wakes the job, even if this
-    /// lease has already suspended it.
+    /// Only with `SUSPEND`: a branch of the handler has reached a step too late, so later attempts
+    /// must wait this long for it, up to a minute. A higher value than before wakes the job, even if
+    /// this lease has already suspended it.
     #[prost(uint64, tag = "12")]
     pub linger_ms: u64,
 }
@@ -7154,6 +7158,13 @@ pub struct JobStep {
     /// How often the function has failed.
     #[prost(uint32, tag = "12")]
     pub failures: u32,
+    /// When the step had failed, if a retry of the job has reopened it.
+    #[prost(uint64, tag = "13")]
+    pub previously_failed_ms: u64,
+    /// Set if the function has failed, and the job's latest attempt started during its backoff. The
+    /// worker must then treat the step as pending, without executing or recording it.
+    #[prost(bool, tag = "14")]
+    pub in_backoff: bool,
 }
 /// Nested message and enum types in `JobStep`.
 pub mod job_step {
@@ -7274,7 +7285,8 @@ pub struct NewJobStep {
     /// Only for a run: how long the function took.
     #[prost(uint64, tag = "5")]
     pub elapsed_ms: u64,
-    /// The duration of a sleep, or the timeout of a wait. Set at most one of `delay_ms` and `due_ms`.
+    /// The duration of a sleep, or the timeout of a wait. With `error`, it replaces the backoff. Set
+    /// at most one of `delay_ms` and `due_ms`.
     #[prost(uint64, optional, tag = "6")]
     pub delay_ms: ::core::option::Option<u64>,
     /// When a sleep ends or a wait times out.
@@ -8510,8 +8522,8 @@ pub struct Run {
     /// Why the run is scheduled, queued or paused. Absent in any other state.
     #[prost(message, optional, tag = "24")]
     pub waiting_on: ::core::option::Option<WaitingOn>,
-    /// The due time of the task or schedule occurrence that started the run or its ancestor. 0 if there
-    /// is none.
+    /// The due time of the task or schedule occurrence that started the run or its ancestor. 0 if
+    /// there is none.
     #[prost(uint64, tag = "30")]
     pub scheduled_for_ms: u64,
 }

@@ -438,7 +438,8 @@ fn bulk_changes() -> BulkRow {
             not_found: 6,
             too_late: 7,
             rejected: 8,
-            is_second_pass: true,
+            pass: 1,
+            has_deeper_jobs: true,
             error: "busy".into(),
             ..BulkProgress::default()
         },

@@ -376,6 +376,41 @@ async fn purging_a_parent_cancels_all_of_its_children() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn bulk_cancellation_reaches_no_child_before_its_parent() {
+    let parent = NewJob { labels: [("order".into(), "7".into())].into(), ..named("0") };
+    let (fixture, mut lease) = start_with_lease(parent).await;
+    let mut ids = vec![id(&lease).to_owned()];
+    sleep(SECOND).await;
+    // They put the first job on another page than its descendants.
+    let other = NewJob { labels: job(&lease).labels.clone(), delay_ms: HOUR_MS, ..named("other") };
+    fixture.submit(vec![other; 1_000]).await;
+    for depth in 1..=3 {
+        fixture.suspend(&lease, [call("q", named(&depth.to_string()))]).await;
+        lease = fixture.claim_one().await;
+        assert_eq!(job(&lease).depth, depth);
+        ids.push(id(&lease).to_owned());
+    }
+    fixture.suspend(&lease, [wait(1, None)]).await;
+    let node = &fixture.test_node;
+    node.slow_down_disk(Duration::from_millis(5));
+    node.spawn_bulk_runner();
+    let filter = ListJobsRequest { labels: vec!["order=7".into()], ..Default::default() };
+    let request = StartBulkChangeRequest {
+        action: bulk_change::Action::Cancel.into(),
+        filter: Some(start_bulk_change_request::Filter::Jobs(filter)),
+        ..Default::default()
+    };
+    node.run_bulk_change(&node.client(), request).await;
+    let mut parent_ended_ms = 0;
+    for id in &ids {
+        let job = fixture.get(id, 50_000).await.unwrap();
+        assert_eq!(job.state(), job::State::Cancelled);
+        assert!(job.ended_ms > parent_ended_ms, "job {} has not outlasted its parent", job.name);
+        parent_ended_ms = job.ended_ms;
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn suspended_job_keeps_its_place_so_no_descendant_may_be_ordered() {
     let fixture = start(QueueSettings { ordered: Some(true), ..settings() }).await;
     fixture.submit([keyed("a1"), keyed("a2")]).await;
@@ -441,6 +476,49 @@ async fn step_is_retried_by_its_own_policy_and_its_last_failure_is_stored() {
     assert_eq!(states(&lease.steps), [State::Pending]);
     assert_eq!(fixture.record_one(&lease, failure("x", None)).await.state(), State::Pending);
     assert_eq!(fixture.record_one(&lease, run("x", "1")).await.state(), State::Succeeded);
+}
+
+#[tokio::test(start_paused = true)]
+async fn backoff_of_one_step_delays_no_other() {
+    let (fixture, lease) = start_with_lease(named("a")).await;
+    let slow = NewJobStep { delay_ms: Some(40_000), ..failure("slow", Some(3)) };
+    let in_backoff = |lease: &Lease| Vec::from_iter(lease.steps.iter().map(|step| step.in_backoff));
+    fixture.record(&lease, [slow, failure("quick", Some(3))]).await.unwrap();
+    fixture.record_one(&lease, sleep_for(15_000)).await;
+    fixture.record_one(&lease, wait(1, None)).await;
+    fixture.finish(&lease, Outcome::Fail).await.unwrap();
+
+    let lease = fixture.claim_one().await;
+    assert_eq!(in_backoff(&lease), [true, false, false, false]);
+    fixture.suspend(&lease, [run("quick", "1")]).await;
+    let lease = fixture.claim_one().await;
+    assert_eq!(fixture.record_one(&lease, sleep_for(15_000)).await.state(), State::Succeeded);
+    fixture.finish(&lease, Outcome::Suspend).await.unwrap();
+    fixture.assert_nothing_to_claim().await;
+    fixture.signal(id(&lease), "1", "").await.unwrap();
+    let lease = fixture.claim_one().await;
+    assert!(lease.steps[0].in_backoff);
+    fixture.finish(&lease, Outcome::Suspend).await.unwrap();
+
+    fixture.assert_nothing_to_claim().await;
+    fixture.replay_job(id(&lease)).await.unwrap();
+    assert!(!fixture.claim_one().await.steps[0].in_backoff, "a retry skips the backoff");
+}
+
+#[tokio::test(start_paused = true)]
+async fn key_is_not_shared_between_handlers() {
+    let fixture = start(settings()).await;
+    let job = |handler: &str, on_conflict: OnConflict| NewJob {
+        key: "k".into(),
+        on_conflict: on_conflict.into(),
+        input: Some(JobInput { handler: handler.into(), ..Default::default() }),
+        ..named("a")
+    };
+    let jobs =
+        [job("a", OnConflict::Keep), job("b", OnConflict::Keep), job("b", OnConflict::Replace)];
+    let created = fixture.submit(jobs).await;
+    let is_rejected = |job: &JobCreated| job.error_message.contains("another handler");
+    assert_eq!(Vec::from_iter(created.iter().map(is_rejected)), [false, true, true]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -523,9 +601,11 @@ async fn search_finds_a_parent_before_its_children() {
 #[tokio::test(start_paused = true)]
 async fn early_signals_do_not_count_toward_step_limits() {
     let (fixture, lease) = start_with_lease(named("a")).await;
-    futures::future::try_join_all((0..1_000).map(|_| fixture.signal(id(&lease), "1", "")))
-        .await
-        .unwrap();
+    // More at once would fill a log entry.
+    for _ in 0..10 {
+        let signals = (0..100).map(|_| fixture.signal(id(&lease), "1", ""));
+        futures::future::try_join_all(signals).await.unwrap();
+    }
     let problem = fixture.signal(id(&lease), "1", "").await.unwrap_err();
     assert_problem("signal", &problem, Code::InvalidRequest, "at most 1000 signals");
     fixture.record_one(&lease, run("x", "1")).await;

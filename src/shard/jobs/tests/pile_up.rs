@@ -54,6 +54,7 @@ fn new_step(rng: &mut StdRng, now_ms: InstantMs) -> NewStep {
         StepAction::Fail(failure) => StepAction::Fail(Box::new(StepFailure {
             elapsed_ms: extreme_number(rng),
             retry: failure.retry.map(|_| extreme_retry(rng)),
+            delay_ms: rng.random_bool(0.2).then(|| extreme_number(rng)),
             ..*failure
         })),
         action @ StepAction::Read(_) => action,

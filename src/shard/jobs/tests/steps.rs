@@ -28,6 +28,7 @@ fn fail(attempts: Option<u32>) -> StepAction {
         error_type: "Error".into(),
         elapsed_ms: 5,
         retry: attempts.map(|attempts_max| Retry { attempts_max, ..Retry::default() }),
+        delay_ms: None,
     }))
 }
 
@@ -296,6 +297,14 @@ impl TestShard {
 
 /// Checks that something will wake a suspended job, and that it sleeps through no timeout.
 fn check_suspension(job: &JobRow) {
+    if let (JobState::Waiting, Some(steps), Some(attempt)) =
+        (job.state, &job.steps, &job.last_attempt)
+        && attempt.report == Some(Report::Suspend)
+    {
+        let retries = steps.entries.iter().map(|entry| entry.retry_ms);
+        let next_ms = retries.filter(|retry_ms| *retry_ms > attempt.ended_ms).min();
+        assert!(next_ms.is_none_or(|next_ms| job.is_in_lane() && job.due_ms <= next_ms), "{job:?}");
+    }
     let Some(steps) = job.steps.as_ref().filter(|steps| steps.suspension != Suspension::None)
     else {
         return;

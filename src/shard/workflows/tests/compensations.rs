@@ -153,6 +153,28 @@ fn compensation_waits_for_cancelled_job_or_child_run() {
 }
 
 #[test]
+fn nothing_that_follows_a_run_overlaps_its_cancelled_job() {
+    let steps = json!([{"id": "ship", "queue": "q"}]);
+    for definition in [
+        json!({"steps": steps, "finally": {"callback": URL}}),
+        json!({"steps": steps, "concurrency": {"key": "k", "limit": 1}}),
+    ] {
+        let mut shard = TestShard::default();
+        let id = shard.start(&definition);
+        let ship = shard.due().1.remove(0);
+        shard.apply(vec![ship.settle_with(Outcome::Started(id))]);
+        shard.control(id, cancel());
+        let cancellation = shard.due().1.into_iter().find(|call| call.name == "cancel ship");
+        shard.apply(vec![cancellation.unwrap().settle(true)]);
+        assert!(shard.due().1.iter().all(|call| call.name != "finally"), "{definition}");
+        assert_eq!(shard.outcome(id), None, "{definition}");
+        shard.apply(vec![ship.settle(false)]);
+        shard.run_until_idle(&[]);
+        assert_eq!(shard.outcome(id), Some(Cancelled), "{definition}");
+    }
+}
+
+#[test]
 fn compensation_does_not_wait_for_job_that_was_not_accepted() {
     let mut shard = TestShard::default();
     let (id, ship) = cancel_during(&mut shard, json!({"queue": "q"}));

@@ -142,6 +142,32 @@ fn label_index_follows_replace_and_prune() {
 }
 
 #[test]
+fn retried_run_keeps_a_future_due_time_and_its_follower_waits() {
+    let mut shard = TestShard::default();
+    let (id, _) = shard.start_replacing("1", Due::In(DELAY_MS));
+    shard.control(id, cancel());
+    assert_eq!(shard.control(id, retry_from(None)), RunReply::Done);
+    let (follower, _) = shard.start_replacing("2", Due::default());
+    assert!(shard.run_until_idle(&[]).is_empty());
+    assert_eq!(shard.client_state(id), State::Scheduled);
+    shard.now_ms += DELAY_MS;
+    assert_eq!(shard.run_until_idle(&[]), ["a", "a"]);
+    shard.assert_pruned_after_retention(&[id, follower]);
+}
+
+#[test]
+fn run_that_is_being_cancelled_absorbs_no_new_one() {
+    let mut shard = TestShard::default();
+    let definition = json!({"steps": [{"id": "a", "sleep": "1h"}], "finally": {"callback": URL}});
+    let keep = |new_run: &mut NewRun| with_key(new_run, OnConflict::Keep);
+    let first = shard.start_with(&definition, keep);
+    shard.control(first, cancel());
+    let second = shard.start_with(&definition, keep);
+    assert_ne!(first, second);
+    assert_eq!(shard.client_state(second), State::Queued);
+}
+
+#[test]
 fn follower_waits_for_its_predecessor() {
     let mut shard = TestShard::default();
     let definition = json!({"steps": [{"id": "a", "callback": URL, "payload": "{{input}}"}]});
