@@ -89,7 +89,7 @@ BLOCKING_SUBSTITUTIONS = {
     r"await ": "",
     r"(\w+)_async\b": r"\1",
     r"Async(Boomerang|Events|Worker|Lease|Coalescer|Http|Connection|Exchange|Race|Socket)": r"\1",
-    r"Async(Runtime|Monitor|Promise|Permits|Flag|Background|Executor|Interruptible)": r"\1",
+    r"Async(Runtime|Monitor|Promise|Permits|Flag|Background|Executor|Interruptible|Turns)": r"\1",
     r"Async(Bridge|Context|Steps|JobCalls|HandleCalls|RenewableKey)": r"\1",
     r"Union\[Awaitable\[(\w+)\], \1\]": r"\1",
     r"Awaitable\[(\w+)\]": r"\1",

@@ -98,7 +98,8 @@ func (a *App) Run(ctx context.Context, config WorkerConfig) error {
 // idempotent, and deletes no schedule.
 func (a *App) PutSchedules(ctx context.Context) error {
 	for _, name := range slices.Sorted(maps.Keys(a.schedules)) {
-		if err := a.schedules[name](ctx); err != nil {
+		// A schedule that has ended is too late.
+		if err := a.schedules[name](ctx); err != nil && !errors.Is(err, ErrTooLate) {
 			return fmt.Errorf("schedule %q: %w", name, err)
 		}
 	}
@@ -188,6 +189,9 @@ func typedHandler[In, Out any](handler func(context.Context, In) (Out, error)) H
 			job.Payload = Value{}
 		}
 		payload, err := decode[In](job.Payload)
+		if err == nil {
+			err = checkNoRenamedField(&payload, job.Payload.json)
+		}
 		if err == nil {
 			err = validate(&payload)
 		}
@@ -345,7 +349,7 @@ func (d *Definition[In, Out]) EnqueueMany(
 // Schedule declares a schedule that enqueues this job, and returns d. Set the due times in
 // schedule, but no target. A worker of the app stores it when it starts, and so does
 // [App.PutSchedules]. The definition's keys for deduplication, Delay and Due do not apply. Schedule
-// panics if the app already has a schedule with this name.
+// panics if the app already has a schedule with this name, or if schedule has a Count.
 func (d *Definition[In, Out]) Schedule(
 	name string,
 	payload In,
@@ -356,6 +360,10 @@ func (d *Definition[In, Out]) Schedule(
 	}
 	if schedule.Job != nil {
 		const format = "boomerang: schedule %q sets Job: pass the job's options to Define instead"
+		panic(fmt.Sprintf(format, name))
+	}
+	if schedule.Count != 0 {
+		const format = "boomerang: the Count of schedule %q would start again: use Until instead"
 		panic(fmt.Sprintf(format, name))
 	}
 	if d.app.schedules == nil {

@@ -251,6 +251,53 @@ func TestRetryReopensFailureThatEscapedButNotHandledOne(t *testing.T) {
 	equal(t, calls.Load(), 3)
 }
 
+func TestRetryDoesNotReuseCallOfErrorPath(t *testing.T) {
+	app, opts := newApp(t, Config{})
+	mail := Define(app, "mail", echo[string], opts)
+	var charges atomic.Int32
+	order := Define(app, "order", func(ctx context.Context, _ any) (string, error) {
+		_, err := Step(ctx, "charge", func(context.Context) (any, error) {
+			if charges.Add(1) == 1 {
+				return nil, Permanent(errors.New("declined"))
+			}
+			return nil, nil
+		})
+		if err != nil {
+			return "", cmp.Or(errorOf(Call(ctx, mail, "declined", nil)), err)
+		}
+		return Call(ctx, mail, "your licence", nil)
+	}, opts)
+	job := must(order.Enqueue(t.Context(), nil, nil))
+	startApp(t, app, WorkerConfig{})
+	contains(t, errorOf(job.Result(t.Context())), "declined")
+	must(app.Client.RetryJob(t.Context(), job.ID))
+	contains(t, errorOf(job.Result(t.Context())), "set CallOptions.Step")
+}
+
+func TestReplayReturnsTheSameFirstFailure(t *testing.T) {
+	const attempts = 4
+	first := make(chan error, attempts)
+	job := startJob(t, Config{}, func(ctx context.Context) error {
+		declined := Permanent(errors.New("declined"))
+		first <- firstError(ctx,
+			func(ctx context.Context) error { return slowStep(ctx, "hotel", declined) },
+			func(ctx context.Context) error {
+				return errorOf(Step(ctx, "flight", func(context.Context) (any, error) {
+					return nil, declined
+				}))
+			},
+		)
+		if len(first) < attempts {
+			return Snooze(ctx, 0, "")
+		}
+		return nil
+	})
+	must(job.Result(t.Context()))
+	for range attempts {
+		contains(t, <-first, "flight")
+	}
+}
+
 // firstError runs branches as errgroup.WithContext does.
 func firstError(ctx context.Context, branches ...func(context.Context) error) error {
 	ctx, cancel := context.WithCancelCause(ctx)
@@ -272,6 +319,87 @@ func slowStep(ctx context.Context, name string, err error) error {
 		sleep(ctx, 3*quietPeriod)
 		return nil, cmp.Or(ctx.Err(), err)
 	}))
+}
+
+func TestFailureCancelsWaitingGoroutineInEveryAttempt(t *testing.T) {
+	var fallbacks, continued atomic.Int32
+	job := startJob(t, Config{}, func(ctx context.Context) error {
+		err := firstError(ctx,
+			func(ctx context.Context) error {
+				return errorOf(Step(ctx, "check", func(context.Context) (any, error) {
+					return nil, Permanent(errors.New("not covered"))
+				}))
+			},
+			func(ctx context.Context) error {
+				if err := Sleep(ctx, "until", time.Second); err != nil {
+					return err
+				}
+				continued.Add(1)
+				return nil
+			},
+		)
+		if !errors.As(err, new(*StepError)) {
+			return err
+		}
+		_, err = Step(ctx, "fallback", func(context.Context) (int32, error) {
+			return fallbacks.Add(1), nil
+		})
+		return cmp.Or(err, Sleep(ctx, "grace", 1500*time.Millisecond))
+	})
+	must(job.Result(t.Context()))
+	equal(t, [2]int32{fallbacks.Load(), continued.Load()}, [2]int32{1, 0})
+}
+
+func TestBackoffDoesNotHoldBackOtherGoroutine(t *testing.T) {
+	var calls atomic.Int32
+	reminded := make(chan struct{}, 1)
+	job := startJob(t, Config{}, func(ctx context.Context) error {
+		return firstError(ctx,
+			func(ctx context.Context) error {
+				return errorOf(Step(ctx, "claim", func(context.Context) (any, error) {
+					calls.Add(1)
+					return nil, RetryAfter(errors.New("busy"), time.Hour)
+				}))
+			},
+			func(ctx context.Context) error {
+				return cmp.Or(Sleep(ctx, "until", time.Second),
+					errorOf(Step(ctx, "remind", func(context.Context) (any, error) {
+						reminded <- struct{}{}
+						return nil, nil
+					})))
+			},
+		)
+	})
+	<-reminded
+	must(job.Cancel(t.Context()))
+	equal(t, calls.Load(), 1)
+}
+
+func TestPanicInStepCountsAgainstItsPolicy(t *testing.T) {
+	job := startJob(t, Config{}, func(ctx context.Context) error {
+		once := &RetryPolicy{Attempts: 1}
+		return errorOf(StepWithRetry(ctx, "charge", once, func(context.Context) (any, error) {
+			panic("broken")
+		}))
+	})
+	contains(t, errorOf(job.Result(t.Context())), `step "charge": broken`)
+}
+
+func TestRenamedFieldAndZoneAreNotLostSilently(t *testing.T) {
+	type line struct {
+		AmountCents int
+		Note        string `json:",omitzero"`
+	}
+	for data, fits := range map[string]bool{
+		`[{"amountcents": 1, "Extra": 2}]`: true,
+		`[{"Note": "only this"}]`:          true,
+		`[{"Cents": 1}]`:                   false,
+	} {
+		lines := must(decode[[]line](Value{json: []byte(data)}))
+		equal(t, checkNoRenamedField(&lines, []byte(data)) == nil, fits)
+	}
+	berlin := must(time.LoadLocation("Europe/Berlin"))
+	contains(t, errorOf(encode(time.Now().In(berlin))), "zone")
 }
 
 func TestSuspensionDoesNotHoldBackOtherGoroutine(t *testing.T) {
@@ -468,6 +596,13 @@ func TestInvalidScheduleStopsWorker(t *testing.T) {
 	err := app.Run(t.Context(), WorkerConfig{})
 	is(t, err, ErrInvalidRequest)
 	contains(t, err, `schedule "nightly"`)
+}
+
+func TestEndedScheduleDoesNotStopWorker(t *testing.T) {
+	app, opts := newApp(t, Config{})
+	ended := NewSchedule{Cron: "@daily", Until: time.Now().Add(-time.Hour)}
+	Define(app, "job", echo[int], opts).Schedule(opts.Queue, 1, ended)
+	startApp(t, app, WorkerConfig{})
 }
 
 func TestSlogReachesJobLog(t *testing.T) {

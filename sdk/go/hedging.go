@@ -25,6 +25,7 @@ const (
 	tokensMax       = 20
 	tokensPerCall   = 0.1
 	tokensPerSecond = 1
+	bytesPerToken   = 32 << 10
 	// How often an overdue call checks whether it may hedge.
 	hedgeRecheck = 25 * time.Millisecond
 )
@@ -97,15 +98,15 @@ type hedgeBudget struct {
 	refilledAt time.Time
 }
 
-// take removes one token. It returns false if there is none.
-func (b *hedgeBudget) take() bool {
+// take removes tokens. It returns false if there are too few.
+func (b *hedgeBudget) take(tokens float64) bool {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	b.refill()
-	if b.tokens < 1 {
+	if b.tokens < tokens {
 		return false
 	}
-	b.tokens--
+	b.tokens -= tokens
 	return true
 }
 
@@ -132,6 +133,8 @@ type attempt struct {
 	target  string
 	header  http.Header
 	wait    time.Duration // How long the node may hold the request. A hedge asks it not to.
+	// True while the body of a response is being read.
+	isResponding atomic.Bool
 	// Set when the attempt has ended.
 	data []byte
 	err  error
@@ -328,11 +331,16 @@ func (h *hedgedCall) newest() *attempt {
 
 func (h *hedgedCall) payForHedge(overdue *attempt) bool {
 	n := overdue.node.Load()
+	cost := min(tokensMax, 1+len(h.encoded)/bytesPerToken)
+	isResponding := func(a *attempt) bool { return a.isResponding.Load() }
 	switch {
 	case !h.hasLeftSilentNode && h.client.nodes.foundSilentSince(n, overdue.started):
 		h.hasLeftSilentNode = true
-	case h.client.budget.take():
-		h.tokensSpent++
+	case slices.ContainsFunc(h.inFlight, isResponding), cost > 1 && h.tokensSpent > 0:
+		// The call may only be waiting for a slow link, which further copies would have to share.
+		return false
+	case h.client.budget.take(float64(cost)):
+		h.tokensSpent += cost
 	default:
 		return false
 	}
@@ -384,7 +392,9 @@ func (h *hedgedCall) send(a *attempt) {
 			a.err = err
 			return
 		}
+		a.isResponding.Store(true)
 		a.data, a.err = readResponse(response)
+		a.isResponding.Store(false)
 		if a.routing == forwardToLeader || response.StatusCode != http.StatusTemporaryRedirect {
 			return
 		}

@@ -90,6 +90,16 @@ func TestHedgesStayWithinBudget(t *testing.T) {
 	}
 }
 
+func TestLargeRequestIsHedgedOnlyOnce(t *testing.T) {
+	slowly := func(*http.Request) bool { time.Sleep(600 * time.Millisecond); return true }
+	node, requests := countedNode(t, slowly)
+	client := hedgingClient(t, Config{URLs: []string{node}, HedgeDelay: 50 * time.Millisecond})
+	check(
+		client.SignalJob(t.Context(), "job", "go", JobSignal{Payload: strings.Repeat("x", 40_000)}),
+	)
+	equal(t, requests.Load() <= 2, true)
+}
+
 func TestSlowFirstAttemptOutlivesHedges(t *testing.T) {
 	hedges := make(chan struct{}, 100)
 	var hasFirst atomic.Bool

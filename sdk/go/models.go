@@ -820,6 +820,8 @@ type Job struct {
 	FailureOf *FailedJob `json:"failure_of,omitzero"`
 	// How often workers have claimed the job. Unlike attempt, it also grows after a release.
 	Claim int `json:"claim"`
+	// The number of jobs above this one: 0 without a parent, 1 for a child, and so on.
+	Depth int `json:"depth"`
 	// Most recent progress reported by a heartbeat of any attempt.
 	Progress Value `json:"progress,omitzero"`
 	// Absent until a worker claims the job, and in a lease. Lists omit its result, stack and
@@ -1269,6 +1271,11 @@ type JobStep struct {
 	ErrorType string `json:"error_type,omitzero"`
 	// How often the function has failed.
 	Failures int `json:"failures"`
+	// When the step had failed, if a retry of the job has reopened it.
+	PreviouslyFailed time.Time `json:"previously_failed,omitzero"`
+	// Set if the function has failed, and the job's latest attempt started during its backoff. The
+	// worker must then treat the step as pending, without executing or recording it.
+	InBackoff bool `json:"in_backoff"`
 	// The function's result, the signal's payload, or the child job's result.
 	Result Value `json:"result,omitzero"`
 }
@@ -2093,7 +2100,8 @@ type NewJobStep struct {
 	Result any `json:"result,omitzero"`
 	// Only for a run: how long the function took.
 	Elapsed time.Duration `json:"elapsed,omitzero"`
-	// The duration of a sleep, or the timeout of a wait. Set at most one of delay and due.
+	// The duration of a sleep, or the timeout of a wait. With error, it replaces the backoff. Set
+	// at most one of delay and due.
 	Delay *time.Duration `json:"delay,omitzero"`
 	// When a sleep ends or a wait times out.
 	Due time.Time `json:"due,omitzero"`

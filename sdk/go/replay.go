@@ -78,8 +78,13 @@ type stepState struct {
 	idle     signal // Notified when a step leaves inFlight.
 	closed   bool   // The handler has returned.
 	parked   int    // The steps in inFlight that only wait for the others.
-	// The goroutines that have a failure to return, and wait for the others to be idle.
-	deferredFailures int
+	// The failures that goroutines will return once the others are idle. The earliest goes first,
+	// so that every attempt sees them in the same order.
+	deferredFailures []*JobStep
+	// The failures of earlier attempts that no goroutine has returned yet.
+	unseenFailures []*JobStep
+	// The steps that a retry of the job has reopened, and that the handler has seen succeed.
+	recovered []*JobStep
 	// When a step last began or ended.
 	activeAt time.Time
 	// A step was stored without an error, which resets the job's attempts.
@@ -121,6 +126,9 @@ func (l *Lease) loadSteps(steps []JobStep) error {
 	}
 	for i, step := range steps {
 		l.steps.stored[stepID{stepName{step.Kind, step.Name}, step.Occurrence}] = &steps[i]
+		if step.State == JobStepStateFailed {
+			l.steps.unseenFailures = append(l.steps.unseenFailures, &steps[i])
+		}
 		switch {
 		case step.Kind != JobStepKindRun || step.State == JobStepStateSucceeded:
 			l.steps.retries = 0
@@ -176,8 +184,10 @@ func resolve(
 	if len(open) > 0 {
 		defer l.steps.end(key)
 	}
+	branchCtx := ctx
+	isInBackoff := len(open) > 0 && steps[0] != nil && steps[0].InBackoff
 	for timeout := time.Second; ; timeout = min(2*timeout, idleWaitMax) {
-		if len(open) > 0 {
+		if len(open) > 0 && !isInBackoff {
 			if err := l.runOpen(ctx, steps, open, start); err != nil {
 				// An interrupted step can fail with any error.
 				if cause := context.Cause(l.handlerCtx); cause != nil {
@@ -190,7 +200,8 @@ func resolve(
 			// Only a later attempt can end a pending run, so there is nothing to poll for.
 			timeout = forever
 		}
-		if err := l.awaitOthers(steps, open, timeout); err != errStillBusy {
+		if err := l.awaitOthers(branchCtx, steps, open, timeout); err != errStillBusy {
+			l.steps.noteRecovered(steps)
 			return steps, err
 		}
 		// Another goroutine's step may be waiting for this one, so ask whether it is still pending.
@@ -203,19 +214,25 @@ func resolve(
 }
 
 // awaitOthers lets the other goroutines go first if one of the steps is pending or has failed. If
-// one is pending, it returns ErrSuspended, or errStillBusy after the timeout.
-func (l *Lease) awaitOthers(steps []*JobStep, open []*openStep, timeout time.Duration) error {
+// one is pending, it returns ErrSuspended, or errStillBusy after the timeout. If the failure of
+// another goroutine cancels ctx meanwhile, this one gives up, and does not suspend the job.
+func (l *Lease) awaitOthers(
+	ctx context.Context,
+	steps []*JobStep,
+	open []*openStep,
+	timeout time.Duration,
+) error {
 	has := func(state JobStepState) bool {
 		return slices.ContainsFunc(steps, func(step *JobStep) bool { return step.State == state })
 	}
 	isPending := has(JobStepStatePending)
-	if !isPending && !has(JobStepStateFailed) {
-		return nil
-	}
-
+	hasFailed := has(JobStepStateFailed)
 	s := &l.steps
 	s.mu.Lock()
 	defer s.mu.Unlock()
+	if !isPending && !hasFailed && !s.followsUnseenFailure(steps) {
+		return nil
+	}
 	if isInFlight := len(open) > 0; isInFlight {
 		s.parked++
 		defer func() { s.parked-- }()
@@ -228,19 +245,30 @@ func (l *Lease) awaitOthers(steps []*JobStep, open []*openStep, timeout time.Dur
 		if s.checkReplay() != nil {
 			linger = max(linger, replayLinger)
 		}
-		if !l.waitUntilIdle(linger, &s.deferredFailures, timeout) {
+		hasFailures := func() bool { return len(s.deferredFailures) > 0 }
+		if !l.waitUntilIdle(linger, hasFailures, timeout) {
 			return errStillBusy
 		}
 	} else {
-		// Failures do not wait for each other, hence the counter that stays 0.
-		s.deferredFailures++
-		l.waitUntilIdle(0, new(int), forever)
-		s.deferredFailures--
+		last := slices.MaxFunc(steps, compareEnds)
+		s.deferredFailures = append(s.deferredFailures, last)
+		isLater := func() bool { return slices.MinFunc(s.deferredFailures, compareEnds) != last }
+		l.waitUntilIdle(0, isLater, forever)
+		s.deferredFailures = slices.DeleteFunc(s.deferredFailures, func(step *JobStep) bool {
+			return step == last
+		})
+		s.unseenFailures = slices.DeleteFunc(s.unseenFailures, func(step *JobStep) bool {
+			return slices.Contains(steps, step)
+		})
 		s.activeAt = time.Now()
 	}
 	if cause := context.Cause(l.handlerCtx); cause != nil {
 		s.interruption = cmp.Or(s.interruption, cause)
 		return cause
+	}
+	// A deadline would depend on how long this attempt takes.
+	if ctx.Err() == context.Canceled && s.suspension == nil && (isPending || !hasFailed) {
+		return context.Canceled
 	}
 	if !isPending {
 		if len(open) > 0 && open[0].err != nil {
@@ -252,6 +280,55 @@ func (l *Lease) awaitOthers(steps []*JobStep, open []*openStep, timeout time.Dur
 		s.suspension, s.suspendedAt = errStepPending, time.Now()
 	}
 	return ErrSuspended
+}
+
+// followsUnseenFailure reports whether a sleep, wait or child was pending when another goroutine's
+// step failed. The handler saw that failure first, and may have cancelled this goroutine. The
+// caller must hold the mutex.
+func (s *stepState) followsUnseenFailure(steps []*JobStep) bool {
+	if len(s.unseenFailures) == 0 || len(steps) == 0 || steps[0].Kind == JobStepKindRun {
+		return false
+	}
+	first, last := slices.MinFunc(s.unseenFailures, compareEnds), slices.MaxFunc(steps, compareEnds)
+	return first.Ended.Before(last.Ended) && !isHandlerGoroutine()
+}
+
+func compareEnds(a, b *JobStep) int {
+	return cmp.Or(a.Ended.Compare(b.Ended), cmp.Compare(a.Name, b.Name))
+}
+
+func (s *stepState) noteRecovered(steps []*JobStep) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for _, step := range steps {
+		if !step.PreviouslyFailed.IsZero() && step.State == JobStepStateSucceeded {
+			s.recovered = append(s.recovered, step)
+		}
+	}
+}
+
+// rejectStaleCall fails the job if the next call with this name was the handler's reaction to a
+// failure that is gone. The handler has not chosen the name, and now probably wants another child.
+func (s *stepState) rejectStaleCall(name string) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	key := stepName{JobStepKindCall, name}
+	call := s.stored[stepID{key, s.uses[key] + 1}]
+	for _, step := range s.recovered {
+		isStale := call != nil && step.Name != name &&
+			!call.Started.Before(step.PreviouslyFailed) && call.Started.Before(step.Ended)
+		// Another goroutine may not depend on the step.
+		if isStale && s.interruption == nil && isHandlerGoroutine() {
+			const format = "call %q was stored after step %q had failed, but that step has now " +
+				"succeeded: set CallOptions.Step to a new name to start another child, " +
+				"or to %[1]q to keep the stored one"
+			s.interruption = Permanent(fmt.Errorf(format, name, step.Name))
+		}
+	}
+}
+
+func isHandlerGoroutine() bool {
+	return bytes.Contains(debug.Stack(), []byte("(*Lease).callHandler("))
 }
 
 // runOpen executes and records the open steps, and puts their stored states into steps.
@@ -303,21 +380,26 @@ func (l *Lease) fail(ctx context.Context, open *openStep, err error, retry *Retr
 	open.request.ErrorType = fmt.Sprintf("%T", failure.error)
 	open.request.Error = cmp.Or(truncate(err.Error(), errorBytesMax), open.request.ErrorType)
 	open.request.Retry = retry
+	open.request.Delay = failure.delay
 	fmt.Fprintf(l.Stderr(), "step %q failed: %+v\n", open.request.Name, err)
 	return nil
 }
 
-// waitUntilIdle waits until no step has run for quiet, and *failures is 0. It returns false if a
+// waitUntilIdle waits until no step has run for quiet, and mustWait is false. It returns false if a
 // step is running after the timeout. The caller must hold the mutex of the steps.
-func (l *Lease) waitUntilIdle(quiet time.Duration, failures *int, timeout time.Duration) bool {
+func (l *Lease) waitUntilIdle(
+	quiet time.Duration,
+	mustWait func() bool,
+	timeout time.Duration,
+) bool {
 	s := &l.steps
-	if !bytes.Contains(debug.Stack(), []byte("(*Lease).callHandler(")) {
-		// This is not the handler's own goroutine, so there are several.
+	if !isHandlerGoroutine() {
+		// There are several goroutines.
 		quiet = max(quiet, quietPeriod)
 	}
 	started := time.Now()
 	for since := started; s.suspension == nil && !s.closed && l.handlerCtx.Err() == nil; {
-		if len(s.inFlight) > s.parked || *failures > 0 {
+		if len(s.inFlight) > s.parked || mustWait() {
 			if time.Since(started) >= timeout {
 				return false
 			}

@@ -142,7 +142,10 @@ var (
 		"the value differs after encoding and decoding: check its JSON methods, tag and name",
 	)
 	errInvalidUTF8 = errors.New("the text is not valid UTF-8: use []byte")
-	errRounded     = errors.New(
+	errZoneLost    = errors.New(
+		"the time would lose its zone's rules: store its UTC(), and the zone's name if you need it",
+	)
+	errRounded = errors.New(
 		"the integer would be rounded to a float64: declare its type instead of using any",
 	)
 )
@@ -154,6 +157,8 @@ type comparison map[[2]any]bool
 func (c comparison) check(sent, got reflect.Value) error {
 	isSame, isKnown := equalByMethod(sent, got)
 	switch kind := sent.Kind(); {
+	case isKnown && hasZoneRules(sent):
+		return errZoneLost
 	case isKnown:
 	case kind == reflect.Struct:
 		return c.checkFields(addressable(sent), addressable(got))
@@ -295,6 +300,14 @@ func checkInteger(sent reflect.Value, got float64) error {
 		return errRounded
 	}
 	return nil
+}
+
+// hasZoneRules reports whether value is a time in a chosen zone whose offset will change. JSON
+// keeps only the offset, so adding days to the time would have another result.
+func hasZoneRules(value reflect.Value) bool {
+	instant, isTime := value.Interface().(time.Time)
+	_, nextChange := instant.ZoneBounds()
+	return isTime && instant.Location() != time.Local && !nextChange.IsZero()
 }
 
 // equalByMethod compares types that have several representations of a value, such as [time.Time]

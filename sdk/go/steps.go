@@ -7,6 +7,8 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"reflect"
+	"strings"
 	"time"
 )
 
@@ -61,7 +63,10 @@ func StepWithRetry[T any](
 			return unstorable(Permanent(err))
 		}
 		started := time.Now()
-		value, err := fn(context.WithValue(ctx, insideStepKey{}, true))
+		value, err := func() (_ T, err error) {
+			defer catchPanic(&err)
+			return fn(context.WithValue(ctx, insideStepKey{}, true))
+		}()
 		open.request.Elapsed = time.Since(started)
 		if err != nil {
 			return l.fail(ctx, open, err, retry)
@@ -200,6 +205,9 @@ func CallAll[In, Out any](
 	results := make([]Out, len(payloads))
 	name := cmp.Or(opts.Step, child.name)
 	l := LeaseFromContext(ctx)
+	if l != nil && opts.Step == "" {
+		l.steps.rejectStaleCall(name)
+	}
 	steps, err := resolve(
 		ctx,
 		JobStepKindCall,
@@ -256,6 +264,14 @@ func Snooze(ctx context.Context, delay time.Duration, scope ReleaseScope) error 
 	}
 	lease.steps.mu.Lock()
 	defer lease.steps.mu.Unlock()
+	if !isHandlerGoroutine() {
+		// ErrSuspended may cancel the other goroutines, whose steps would then run again.
+		if ctx.Value(insideStepKey{}) != nil {
+			lease.steps.parked++
+			defer func() { lease.steps.parked-- }()
+		}
+		lease.waitUntilIdle(0, func() bool { return false }, idleWaitMax)
+	}
 	lease.steps.suspension = Release(errors.New("snoozed"), delay, scope)
 	return ErrSuspended
 }
@@ -288,6 +304,8 @@ func decodeStep[T any](step *JobStep, plain Value) (T, error) {
 	result, err := decode[T](plain)
 	if err == nil && step.Kind == JobStepKindRun && bytes.ContainsRune(plain.json, '{') {
 		err = checkSameFields(&result, plain.json)
+	} else if err == nil {
+		err = checkNoRenamedField(&result, plain.json)
 	}
 	if err != nil {
 		const format = "the stored result of step %q does not fit its type: %w; " +
@@ -311,4 +329,62 @@ func checkSameFields[T any](decoded *T, data []byte) error {
 		return fmt.Errorf("%T has a new field without the JSON tag omitzero", *decoded)
 	}
 	return err
+}
+
+// checkNoRenamedField fails if an object in data has a field that T lacks, and lacks one that T
+// requires. Either alone is normal for a value that another program has written.
+func checkNoRenamedField[T any](decoded *T, data []byte) error {
+	if !bytes.ContainsRune(data, '{') {
+		return nil
+	}
+	reencoded, _ := marshal(decoded)
+	var stored, kept any
+	if bytes.Equal(reencoded, data) || json.Unmarshal(data, &stored) != nil ||
+		json.Unmarshal(reencoded, &kept) != nil {
+		return nil
+	}
+	return findRenamedField(stored, kept)
+}
+
+func findRenamedField(stored, kept any) error {
+	if stored, ok := stored.([]any); ok {
+		kept, _ := kept.([]any)
+		for i := range min(len(stored), len(kept)) {
+			if err := findRenamedField(stored[i], kept[i]); err != nil {
+				return err
+			}
+		}
+		return nil
+	}
+	storedFields, _ := stored.(map[string]any)
+	keptFields, _ := kept.(map[string]any)
+	// encoding/json ignores the case of names.
+	unknown := make(map[string]any, len(storedFields))
+	for name, value := range storedFields {
+		unknown[strings.ToLower(name)] = value
+	}
+	missing := ""
+	for name, value := range keptFields {
+		storedValue, isStored := storedFields[name]
+		if !isStored {
+			storedValue, isStored = unknown[strings.ToLower(name)]
+		}
+		if !isStored && value != nil {
+			missing = name
+		} else if err := findRenamedField(storedValue, value); err != nil {
+			return err
+		}
+	}
+	for name := range keptFields {
+		delete(unknown, strings.ToLower(name))
+	}
+	for name, value := range unknown {
+		// A zero value may belong to a field that is omitted when encoded.
+		if missing != "" && value != nil && !reflect.ValueOf(value).IsZero() {
+			const format = "the field %q is unknown, and %q is missing: " +
+				"if the latter is optional, tag it omitzero"
+			return fmt.Errorf(format, name, missing)
+		}
+	}
+	return nil
 }

@@ -24,6 +24,8 @@ import (
 )
 
 const (
+	// More IDs would make a heartbeat too large.
+	reportedJobsMax = 10_000
 	// The node's limit for the slots of one claim, and for the reports of one request.
 	slotsMax = 256
 	// The node's limit on the names of a worker's handlers, each with 8 bytes of overhead.
@@ -381,7 +383,7 @@ func (w *Worker) heartbeat() error {
 	}
 	w.mu.Unlock()
 	// Finished jobs stay in leases until they are reported, while their successors already run.
-	load.Jobs = load.Jobs[:min(len(load.Jobs), w.config.Concurrency)]
+	load.Jobs = load.Jobs[:min(len(load.Jobs), w.config.Concurrency, reportedJobsMax)]
 	r := w.request("/heartbeat", load)
 	if !registered {
 		host, _ := os.Hostname()

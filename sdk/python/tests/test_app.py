@@ -369,11 +369,16 @@ def test_schedule_is_stored_at_start(dev: DevNode, queue: str) -> None:
     def collect(ctx: Context, invoice: Invoice) -> None:
         invoices.append(invoice)
 
-    app.schedule(queue, collect, INVOICE, every="1d", count=2)
+    until = dev.advance("0s") + timedelta(hours=60)
+    app.schedule(queue, collect, INVOICE, every="1d", until=until)
     with dev.serve(app):
-        assert collect.put_schedule(queue, INVOICE, every="1d", count=2).change == "unchanged"
+        assert collect.put_schedule(queue, INVOICE, every="1d", until=until).change == "unchanged"
+        dev.advance("3d")
+    with dev.serve(app):
         dev.advance("3d")
     assert invoices == [INVOICE] * 2
+    with pytest.raises(ValueError, match="use until"):
+        app.schedule("counted", collect, INVOICE, every="1d", count=2)
     app.schedule("invalid", collect, INVOICE, cron="never")
     with pytest.raises(InvalidRequest), dev.serve(app):
         pass
@@ -511,6 +516,142 @@ def test_concurrent_async_steps_share_requests_and_outlive_a_suspension(
 
     asyncio.run(run())
     assert max(batch_sizes) >= 19
+
+
+def decline() -> None:
+    raise JobFailure("declined", permanent=True)
+
+
+def test_replay_sees_outcomes_in_their_first_order(dev: DevNode, queue: str) -> None:
+    orders: list[list[str]] = []
+
+    async def handler(ctx: AsyncContext, _: None) -> None:
+        order: list[str] = []
+
+        async def work(number: int, fails: bool) -> None:
+            # Each step ends after the one with the next number.
+            while number < 3 and ("run", str(number + 1), 1) not in ctx._stored:
+                await asyncio.sleep(0.005)
+            if fails:
+                decline()
+
+        async def branch(number: int) -> None:
+            with suppress(StepFailed):
+                await ctx.step(str(number), work, number, number < 2)
+            order.append(str(number))
+
+        await asyncio.gather(*map(branch, range(4)))
+        orders.append(order)
+        if len(orders) == 1:
+            ctx.snooze("0s")
+
+    after_first_attempt(dev, queue, handler)
+    assert orders == [["3", "2", "1", "0"]] * 2
+
+
+def test_stored_set_has_the_same_order_in_every_process(dev: DevNode, queue: str) -> None:
+    names = [f"user-{number}" for number in range(10)]
+
+    def load() -> set[str]:
+        return set(names)
+
+    async def handler(ctx: AsyncContext, _: None) -> list[list[str]]:
+        users = await ctx.step("declared", load)
+        return [list(users), list(await ctx.step("passed on", lambda: users))]
+
+    job, _ = after_first_attempt(dev, queue, handler)
+    assert job.last_attempt and job.last_attempt.result == [names, names]
+
+
+@pytest.mark.parametrize("catches", [True, False])
+def test_handler_ends_although_it_has_left_a_waiting_branch(
+    dev: DevNode, queue: str, catches: bool
+) -> None:
+    async def handler(ctx: AsyncContext, _: None) -> None:
+        try:
+            await asyncio.gather(ctx.step("charge", decline), ctx.wait("approved"))
+        except StepFailed:
+            if not catches:
+                raise
+        finally:
+            await asyncio.sleep(0.2)
+
+    job, _ = after_first_attempt(dev, queue, handler)
+    assert job.state == ("succeeded" if catches else "failed")
+
+
+def test_suspension_waits_for_the_branches_of_a_task_group(dev: DevNode, queue: str) -> None:
+    async def handler(ctx: AsyncContext, _: None) -> None:
+        async def ask() -> None:
+            await until_suspending(ctx)
+            await asyncio.sleep(0.2)
+            await ctx.step("ask", lambda: None)
+
+        async with asyncio.TaskGroup() as group:  # type: ignore[attr-defined,unused-ignore]
+            group.create_task(ask())
+            group.create_task(ctx.wait("answer"))
+
+    job, steps = after_first_attempt(dev, queue, handler)
+    assert (job.state, steps) == ("waiting", ["answer", "ask"])
+
+
+def test_backoff_does_not_delay_another_branch(dev: DevNode, queue: str) -> None:
+    calls: list[int] = []
+
+    def busy() -> None:
+        calls.append(1)
+        raise JobFailure("busy", delay="1d")
+
+    async def handler(ctx: AsyncContext, _: None) -> None:
+        async def remind() -> None:
+            await ctx.wait("go")
+            await ctx.step("remind", lambda: None)
+
+        await asyncio.gather(ctx.step("claim", busy), remind())
+
+    app = App()
+    job = app.job(queue=queue)(handler)
+    with dev.serve(app):
+        handle = job.enqueue(None)
+        dev.advance("1h")
+        handle.signal("go")
+        dev.advance("1h")
+        assert "remind" in [step.name for step in dev.client.list_job_steps(handle.id)]
+        assert calls == [1]
+        handle.cancel()
+
+
+def test_missing_await_fails_the_job(dev: DevNode, queue: str) -> None:
+    async def handler(ctx: AsyncContext, _: None) -> None:
+        ctx.sleep("14d").close()
+
+    job, _ = after_first_attempt(dev, queue, handler)
+    assert job.last_attempt and "without awaiting the sleep" in str(job.last_attempt.error)
+
+
+def test_retry_does_not_reuse_the_call_of_an_error_path(dev: DevNode, queue: str) -> None:
+    app = App()
+    charges: Iterator[Callable[[], Any]] = iter([decline, int])
+
+    @app.job(queue=queue)
+    def mail(ctx: Context, text: str) -> None:
+        pass
+
+    @app.job(queue=queue)
+    def order(ctx: Context, _: None) -> None:
+        try:
+            ctx.step("charge", lambda: next(charges)())
+        except StepFailed:
+            ctx.call(mail, "declined")
+            raise
+        ctx.call(mail, "your licence")
+
+    with dev.serve(app):
+        job = order.enqueue(None)
+        assert "declined" in error_of(job)
+        dev.advance("1s")
+        dev.client.retry_job(job.id)
+        assert "give this call a new name" in error_of(job)
 
 
 def test_step_is_retried_although_another_branch_waits(dev: DevNode, queue: str) -> None:

@@ -22,7 +22,7 @@ import pytest
 from hypothesis import HealthCheck, example, given, settings, strategies as st
 from pydantic import BaseModel, Field, SecretBytes, SecretStr
 
-from boomerang_sdk import ValidationError, _requests, _step_values
+from boomerang_sdk import ValidationError, _requests, _step_values, _values
 from boomerang_sdk._step_values import step_converter
 from boomerang_sdk._values import Converter, at, converter
 
@@ -194,7 +194,8 @@ def fingerprint(value: Any) -> Any:
         content = value.isoformat(), zone, value.fold if zone or not value.tzinfo else 0
     else:
         content = repr(value)
-    return type(value).__qualname__, content
+    # A set arrives as a subclass that only fixes its order.
+    return _values.type_of(value).__qualname__, content
 
 
 def transferred(convert: Converter, value: Any) -> Any:

@@ -152,13 +152,13 @@ def harness(request: pytest.FixtureRequest) -> Iterator[Harness]:
 @pytest.fixture
 def no_refill(monkeypatch: pytest.MonkeyPatch) -> None:
     """Keeps the budget from growing with time."""
-    take_token = _retries.Nodes.take_token
+    take_tokens = _retries.Nodes.take_tokens
 
-    def take(nodes: _retries.Nodes) -> bool:
+    def take(nodes: _retries.Nodes, count: int) -> bool:
         nodes._refilled_at = time.monotonic()
-        return take_token(nodes)
+        return take_tokens(nodes, count)
 
-    monkeypatch.setattr(_retries.Nodes, "take_token", take)
+    monkeypatch.setattr(_retries.Nodes, "take_tokens", take)
 
 
 def slowly(seconds: float, reply: Reply = NOW) -> Callable[[Request], Reply]:
@@ -167,6 +167,13 @@ def slowly(seconds: float, reply: Reply = NOW) -> Callable[[Request], Reply]:
         return reply
 
     return respond
+
+
+def test_large_request_is_hedged_only_once(harness: Harness) -> None:
+    server = harness.serve(slowly(0.6, (200, b"{}")))
+    client = harness.client(server.url, hedge_delay="50ms")
+    harness.call(client.signal_job, "job", "go", "x" * 40_000)
+    assert len(server.requests) <= 2
 
 
 def test_hedge_wins_and_later_calls_avoid_the_silent_node(harness: Harness) -> None:

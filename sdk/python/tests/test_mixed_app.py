@@ -15,6 +15,7 @@ import uuid
 from collections import Counter
 from contextlib import AbstractContextManager, closing, contextmanager, suppress
 from contextvars import ContextVar
+from datetime import timedelta
 from decimal import Decimal
 from functools import wraps
 from typing import Any, Callable, Iterator
@@ -545,7 +546,7 @@ def test_on_failure_runs_after_a_final_failure_or_a_cancellation(dev: DevNode, q
     flow = Workflow(queue)
     flow.step("work", handler=work, payload="workflow")
     dev.client.put_workflow(flow)
-    app.schedule(queue, work, "schedule", every="10m", count=1)
+    app.schedule(queue, work, "schedule", at=[dev.advance("0s") + timedelta(minutes=10)])
     with dev.serve(app):
         failed, cancelled, _ = work.enqueue_many(["failed", "cancelled", "succeeded"])
         parent.enqueue(None)

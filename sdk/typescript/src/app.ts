@@ -12,7 +12,7 @@ import {
   newJob,
   toSignal,
 } from "./definition.js";
-import { BoomerangError } from "./errors.js";
+import { BoomerangError, TooLate } from "./errors.js";
 import * as known from "./fields.js";
 import type { ActiveLease, Handler } from "./lease.js";
 import type { Cancelled, Created, Job, JobStep, NewJob, Timetable } from "./models.js";
@@ -292,6 +292,10 @@ export class App {
     options: ScheduleOptions,
   ): void {
     checkOptions(options, known.Timetable, JOB_SETTINGS);
+    if (options.count !== undefined)
+      throw new TypeError(
+        `schedule "${name}" has a count, which would start again with a later worker; use until`,
+      );
     if (this.#schedules.has(name)) throw new TypeError(`schedule "${name}" is already declared`);
     const timetable = pick(options, Object.keys(known.Timetable) as (keyof Timetable)[]);
     const settings = pick(options, Object.keys(JOB_SETTINGS) as (keyof JobSettings)[]);
@@ -312,10 +316,16 @@ export class App {
     });
   }
 
-  /** Creates or replaces the declared schedules. It does not delete any others. */
+  /** Creates or replaces the declared schedules that have not ended. It deletes none. */
   async putSchedules(call: CallOptions = {}): Promise<void> {
     checkCall(call);
-    for (const put of this.#schedules.values()) await put(call);
+    for (const put of this.#schedules.values()) {
+      try {
+        await put(call);
+      } catch (error) {
+        if (!(error instanceof TooLate)) throw error;
+      }
+    }
   }
 
   /** Creates a worker for this app's handlers. Its `run` first stores the schedules. */

@@ -1530,6 +1530,7 @@ export class Boomerang {
         if (requestId) headers = { ...headers, "Boomerang-Request-Id": requestId };
         if (claim?.isRepeat) headers["Boomerang-Repeat"] = "true";
         const { url } = attempt.node;
+        attempt.isResponding = false;
         // A hedge, or the repeat of a claim, asks the node not to wait.
         const sentTarget =
           attempt.wait < wait
@@ -1559,7 +1560,15 @@ export class Boomerang {
       }
     };
     return await new Promise((resolve, reject) =>
-      new HedgedCall(this.#hedging, retries, request, send, resolve, reject).run(),
+      new HedgedCall(
+        this.#hedging,
+        retries,
+        request,
+        body?.length ?? 0,
+        send,
+        resolve,
+        reject,
+      ).run(),
     );
   }
 

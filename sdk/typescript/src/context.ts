@@ -9,6 +9,9 @@
 // - The SDK cannot see a branch that awaits something other than a call. If one reaches a step
 //   after the job was suspended, it wakes the job and raises its `linger`: how long later attempts
 //   stay idle before they suspend.
+//
+// Concurrent calls settle in the order in which their steps have ended, so that a replay takes the
+// path of the first attempt.
 import { utf8Length } from "./bytes.js";
 import { type Codec, CodecError, applyCodec, applyCodecToAll } from "./codec.js";
 import {
@@ -302,6 +305,26 @@ class StepPromise<T> extends Promise<T> {
   }
 }
 
+/** When a call has ended: the time of its last step, and that step's position among all steps. */
+type EndOrder = readonly [endedMs: number, position: number];
+
+/** A call that has its outcome. `settle` is absent while the outcome is being decoded. */
+interface EndedCall {
+  readonly order: EndOrder;
+  settle?: () => void;
+}
+
+/** Keeps `calls` sorted. */
+function insertInOrder(calls: EndedCall[], call: EndedCall): void {
+  const [endedMs, position] = call.order;
+  let index = calls.length;
+  for (; index > 0; index -= 1) {
+    const [otherMs, otherPosition] = calls[index - 1]!.order;
+    if ((otherMs - endedMs || otherPosition - position) <= 0) break;
+  }
+  calls.splice(index, 0, call);
+}
+
 /**
  * The context of one attempt.
  *
@@ -320,15 +343,23 @@ export class Attempt implements JobContext {
   readonly #submit: Submit;
   readonly #codec: Codec | undefined;
   readonly #stored = new Map<string, JobStep>();
+  readonly #positions = new Map<string, number>();
   readonly #numbering = new StepNumbering();
+  /** The steps of the call that is starting. */
+  #idsOfNewestCall: StepId[] = [];
+  /** The steps that a retry of the job has reopened, and that the handler has seen succeed. */
+  readonly #recovered: JobStep[] = [];
 
   // The calls, by state.
   /** How many are running or being recorded. */
   #activeCalls = 0;
   readonly #pendingCalls: StepPromise<any>[] = [];
   readonly #failedCalls: { promise: StepPromise<any>; error: unknown }[] = [];
-  /** Each settles a call that has a stored failure. They run one by one, when no call is active. */
-  readonly #deferredFailures: (() => void)[] = [];
+  /** Active calls that have their outcomes, in order. One of them settles per turn. */
+  readonly #endedCalls: EndedCall[] = [];
+  #isTurnScheduled = false;
+  /** The calls that have a stored failure, in order. They settle when no call is active. */
+  readonly #deferredFailures: EndedCall[] = [];
 
   // Suspension.
   #suspensionTimer: ReturnType<typeof setTimeout> | undefined;
@@ -365,7 +396,7 @@ export class Attempt implements JobContext {
     this.#lease = lease;
     this.#submit = submit;
     this.#codec = codec;
-    for (const step of steps) this.#stored.set(keyOf(step), step);
+    for (const step of steps) this.#remember(step);
   }
 
   get signal(): AbortSignal {
@@ -385,7 +416,8 @@ export class Attempt implements JobContext {
     this.#startCall(async (failures) => {
       checkOptions(options, "result", { retry: known.Retry });
       const id = this.#nextId("run", name);
-      const executed = this.#outcome(id) ? undefined : await this.#execute(id, run, options);
+      const isDue = !this.#outcome(id) && !this.#stored.get(keyOf(id))?.inBackoff;
+      const executed = isDue ? await this.#execute(id, run, options) : undefined;
       const step = this.#outcome(id);
       if (!step) return PENDING;
       if (step.state !== "failed") {
@@ -531,49 +563,119 @@ export class Attempt implements JobContext {
   #startCall<T>(operation: (failures: StepId[]) => Promise<T | typeof PENDING>): Promise<T> {
     const promise = new StepPromise<T>(this.#scheduleSuspension, this.#rejectRace);
     const markSettled = this.#numbering.beginCall();
+    const ids: StepId[] = (this.#idsOfNewestCall = []);
     const failures: StepId[] = [];
     this.#activeCalls += 1;
     this.#scheduleSuspension();
-    operation(failures).then(
+    const outcome = operation(failures);
+    // A replayed call takes its place at once, because decoding its outcome may take longer than
+    // that of a later call.
+    const isReplayed = ids.length > 0 && ids.every((id) => this.#outcome(id));
+    const replayed = isReplayed ? { order: this.#endOrder(ids) } : undefined;
+    if (replayed) insertInOrder(this.#endedCalls, replayed);
+    const end = (settlePromise?: () => void) => {
+      const call: EndedCall = replayed ?? { order: this.#endOrder(ids) };
+      if (!replayed) insertInOrder(this.#endedCalls, call);
+      const settle = () => {
+        markSettled();
+        this.#noteRecovered(ids);
+        settlePromise!();
+      };
+      // Without `settlePromise`, the branch never continues.
+      call.settle = () => {
+        if (!settlePromise) return;
+        if (failures.length || this.#endsAfterDeferredFailure(ids, call.order))
+          insertInOrder(this.#deferredFailures, { order: call.order, settle });
+        else settle();
+      };
+      if (this.#activeCalls === 1) this.#settleNextCall();
+      else this.#scheduleTurn();
+    };
+    outcome.then(
       (value) => {
-        if (value === PENDING) {
-          this.#pendingCalls.push(promise);
-          return this.#endCall();
-        }
-        this.#endCall(failures, () => {
-          markSettled();
-          promise.resolve(value);
-        });
+        if (value !== PENDING) return end(() => promise.resolve(value));
+        this.#pendingCalls.push(promise);
+        end();
       },
       (error: unknown) => {
-        if (error === TOO_LATE) return this.#endCall();
+        if (error === TOO_LATE) return end();
         // An interrupted step can fail with any error. The stop is then the attempt's outcome.
         if (this.stopped && !(error instanceof JobFailure || error instanceof JobRelease))
           this.#fatalError ??= error ?? this.signal.reason;
         // A handler that fell back after an outage would take another path in its next attempt.
         if (error instanceof CodecError) this.#fatalError ??= error;
         this.#failedCalls.push({ promise, error });
-        this.#endCall(failures, () => {
-          markSettled();
-          promise.reject(error);
-        });
+        end(() => promise.reject(error));
       },
     );
     return promise;
   }
 
-  /** Ends an active call. Without `settlePromise`, its branch never continues. */
-  #endCall(failures: StepId[] = [], settlePromise = () => {}): void {
-    const end = () => {
-      if (failures.length) this.#deferredFailures.push(settlePromise);
-      else settlePromise();
-      this.#activeCalls -= 1;
-      if (!this.#activeCalls) this.#onNoActiveCalls?.();
-      this.#scheduleSuspension();
-    };
-    // Concurrent branches continue in separate turns, so that `StepNumbering` can tell them apart.
-    if (this.#activeCalls > 1) (platform.setImmediate ?? setTimeout)(end);
-    else end();
+  /** Branches continue in separate turns, so that `StepNumbering` can tell them apart. */
+  #scheduleTurn(): void {
+    if (this.#isTurnScheduled || !this.#endedCalls[0]?.settle) return;
+    this.#isTurnScheduled = true;
+    (platform.setImmediate ?? setTimeout)(() => {
+      this.#isTurnScheduled = false;
+      this.#settleNextCall();
+    });
+  }
+
+  #settleNextCall(): void {
+    if (!this.#endedCalls[0]?.settle) return;
+    this.#endedCalls.shift()!.settle!();
+    this.#activeCalls -= 1;
+    if (!this.#activeCalls) this.#onNoActiveCalls?.();
+    this.#scheduleSuspension();
+    this.#scheduleTurn();
+  }
+
+  /**
+   * Whether a sleep, wait or child was pending when another branch's step failed. The handler saw
+   * that failure first, and may have told this branch to stop.
+   */
+  #endsAfterDeferredFailure(ids: StepId[], [endedMs]: EndOrder): boolean {
+    const first = this.#deferredFailures[0];
+    return first !== undefined && ids[0]?.kind !== "run" && first.order[0] < endedMs;
+  }
+
+  #endOrder(ids: StepId[]): EndOrder {
+    let endedMs = 0;
+    let position = 0;
+    for (const key of ids.map(keyOf)) {
+      endedMs = Math.max(endedMs, this.#stored.get(key)?.ended?.getTime() ?? 0);
+      position = Math.max(position, this.#positions.get(key) ?? 0);
+    }
+    return [endedMs, position];
+  }
+
+  #remember(step: JobStep): void {
+    const key = keyOf(step);
+    this.#stored.set(key, step);
+    if (!this.#positions.has(key)) this.#positions.set(key, this.#positions.size);
+  }
+
+  #noteRecovered(ids: StepId[]): void {
+    for (const step of ids.map((id) => this.#stored.get(keyOf(id))))
+      if (step?.previouslyFailed && step.state === "succeeded") this.#recovered.push(step);
+  }
+
+  /**
+   * Fails the job if the stored call `id` was the handler's reaction to a failure that is gone. The
+   * handler has not chosen its name, and now probably wants another child.
+   */
+  #rejectStaleCall(id: StepId): void {
+    const started = this.#stored.get(keyOf(id))?.started;
+    const cause = this.#recovered.find(
+      ({ name, previouslyFailed, ended }) =>
+        started && name !== id.name && previouslyFailed! <= started && started < ended!,
+    );
+    if (cause)
+      throw (this.#fatalError ??= permanentFailure(
+        `${describe(id)} was stored after ${describe(cause)} had failed, but that step has now ` +
+          "succeeded; give this call a new name to start another child, or its current name to " +
+          "keep the stored one",
+      ));
   }
 
   /** Only `race` and `any` pass the same anonymous callback to each of their promises. */
@@ -605,7 +707,7 @@ export class Attempt implements JobContext {
             "if it contains a sleep, wait or call, it never ends, so move that out",
         );
       if (this.#deferredFailures.length) {
-        this.#deferredFailures.shift()!();
+        this.#deferredFailures.shift()!.settle!();
         return this.#scheduleSuspension();
       }
       this.#ending = "suspended";
@@ -660,7 +762,9 @@ export class Attempt implements JobContext {
         `${describe({ kind, name, occurrence: 1 })} ${problem}`,
       ));
     }
-    return { kind, name, occurrence };
+    const id = { kind, name, occurrence };
+    this.#idsOfNewestCall.push(id);
+    return id;
   }
 
   /** The stored step, if it has ended. */
@@ -775,6 +879,7 @@ export class Attempt implements JobContext {
     return this.#startCall(async (failures) => {
       const { name = definition.name, ...settings } = checkOptions(options, CHILD_OPTIONS, "name");
       const calls = [...payloads].map((payload) => ({ id: this.#nextId("call", name), payload }));
+      if (options.name === undefined) for (const { id } of calls) this.#rejectStaleCall(id);
       const open = calls.filter(({ id }) => !this.#outcome(id));
       const unstarted = open.filter(({ id }) => !this.#isStarted(id));
       const record = async (children: NewJob[]) => {
@@ -826,7 +931,7 @@ export class Attempt implements JobContext {
   /** Records encoded steps in one request. Errors name the step `id`. */
   async #record(id: StepId, steps: string[]): Promise<void> {
     try {
-      for (const step of await this.#lease.recordSteps(steps)) this.#stored.set(keyOf(step), step);
+      for (const step of await this.#lease.recordSteps(steps)) this.#remember(step);
     } catch (error) {
       const isPermanent = error instanceof InvalidRequest;
       throw (this.#fatalError ??= isPermanent

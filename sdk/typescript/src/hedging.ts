@@ -15,6 +15,7 @@ const IN_FLIGHT_MAX = 3;
 const TOKENS_MAX = 20;
 const TOKENS_PER_CALL = 0.1;
 const TOKENS_PER_SECOND = 1;
+const BYTES_PER_TOKEN = 32 << 10;
 /** How often an overdue call checks whether it may hedge. */
 const RECHECK_MS = 25;
 
@@ -27,12 +28,12 @@ export class HedgeBudget {
     this.#tokens = Math.min(TOKENS_MAX, this.#tokens + tokens);
   }
 
-  take(): boolean {
+  take(tokens: number): boolean {
     const now = performance.now();
     this.add(((now - this.#refilledAt) / 1_000) * TOKENS_PER_SECOND);
     this.#refilledAt = now;
-    if (this.#tokens < 1) return false;
-    this.#tokens -= 1;
+    if (this.#tokens < tokens) return false;
+    this.#tokens -= tokens;
     return true;
   }
 }
@@ -71,6 +72,7 @@ export class HedgedCall<T> {
     private readonly hedging: Hedging,
     private readonly retries: RetryState,
     private readonly request: RequestOptions,
+    private readonly bodyLength: number,
     private readonly send: (attempt: NodeAttempt) => Promise<T>,
     private readonly resolve: (result: T) => void,
     private readonly reject: (error: unknown) => void,
@@ -117,6 +119,7 @@ export class HedgedCall<T> {
         (other) => other.node === node && other.startedAt > node.silentAt,
       ),
       isCancelled: false,
+      isResponding: false,
       abort: undefined,
     };
     this.#inFlight.push(attempt);
@@ -152,11 +155,19 @@ export class HedgedCall<T> {
     if (this.retries.isExpired) return;
     const newest = this.#inFlight.at(-1)!;
     if (this.#mayLeaveSilentNode) this.#hasLeftSilentNode = true;
-    else if (this.hedging.budget.take()) this.#tokensSpent += 1;
-    else return this.#schedule(RECHECK_MS, () => this.#hedge());
+    else if (!this.#payForHedge()) return this.#schedule(RECHECK_MS, () => this.#hedge());
     // The first attempt stays, or a request that is merely slow would never finish.
     if (this.#inFlight.length === IN_FLIGHT_MAX) this.#cancel(this.#inFlight.splice(1, 1)[0]!);
     this.#startAfter(newest.node);
+  }
+
+  #payForHedge(): boolean {
+    // The call may only be waiting for a slow link, which further copies would have to share.
+    const cost = Math.min(TOKENS_MAX, 1 + Math.floor(this.bodyLength / BYTES_PER_TOKEN));
+    if (this.#inFlight.some((attempt) => attempt.isResponding)) return false;
+    if ((cost > 1 && this.#tokensSpent) || !this.hedging.budget.take(cost)) return false;
+    this.#tokensSpent += cost;
+    return true;
   }
 
   #startAfter(previous: Node): void {

@@ -786,7 +786,10 @@ export interface NewJobStep {
   result?: unknown;
   /** Only for a run: how long the function took. */
   elapsed?: Duration;
-  /** The duration of a sleep, or the timeout of a wait. Set at most one of `delay` and `due`. */
+  /**
+   * The duration of a sleep, or the timeout of a wait. With `error`, it replaces the backoff.
+   * Set at most one of `delay` and `due`.
+   */
   delay?: Duration;
   /** When a sleep ends or a wait times out. */
   due?: Instant;
@@ -1786,6 +1789,8 @@ export interface Job {
   failureOf: FailedJob | undefined;
   /** How often workers have claimed the job. Unlike `attempt`, it also grows after a release. */
   claim: number;
+  /** The number of jobs above this one: 0 without a `parent`, 1 for a child, and so on. */
+  depth: number;
   /**
    * Most recent progress reported by a heartbeat of any attempt. A string, bytes or any JSON
    * value.
@@ -1887,6 +1892,13 @@ export interface JobStep {
   errorType: string | undefined;
   /** How often the function has failed. */
   failures: number;
+  /** When the step had failed, if a retry of the job has reopened it. */
+  previouslyFailed: Date | undefined;
+  /**
+   * Set if the function has failed, and the job's latest attempt started during its backoff.
+   * The worker must then treat the step as pending, without executing or recording it.
+   */
+  inBackoff: boolean;
   /**
    * The function's result, the signal's payload, or the child job's result. A string, bytes or
    * any JSON value.

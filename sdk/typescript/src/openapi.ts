@@ -4141,6 +4141,11 @@ export interface components {
              * @description How often workers have claimed the job. Unlike `attempt`, it also grows after a release.
              */
             claim: number;
+            /**
+             * Format: int32
+             * @description The number of jobs above this one: 0 without a `parent`, 1 for a child, and so on.
+             */
+            depth: number;
             /** @description Most recent progress reported by a heartbeat of any attempt. */
             progress?: unknown;
             /** @description The progress in base64, if it is neither JSON nor text. */
@@ -4467,6 +4472,12 @@ export interface components {
              * @description How often the function has failed.
              */
             failures: number;
+            previously_failed?: components["schemas"]["Timestamp"] | null;
+            /**
+             * @description Set if the function has failed, and the job's latest attempt started during its backoff. The
+             *     worker must then treat the step as pending, without executing or recording it.
+             */
+            in_backoff: boolean;
             /** @description The function's result, the signal's payload, or the child job's result. */
             result?: unknown;
             /** @description The result in base64, if it is neither JSON nor text. */

@@ -139,6 +139,7 @@ export function stepFailure(error: unknown, retry: Retry | undefined): object {
     error: wellFormed(String(message || type).slice(0, ERROR_CHARS_MAX)),
     errorType: type,
     retry: isPermanent ? { attempts: 1 } : retry,
+    delay: error instanceof JobFailure ? error.delay : undefined,
   });
 }
 

@@ -20,6 +20,8 @@ export interface Attempt {
   newConnection: boolean;
   /** Set by the transport. It is much cheaper than an `AbortSignal` for each request. */
   abort: (() => void) | undefined;
+  /** Set by the transport once a part of the response has arrived. */
+  isResponding?: boolean;
 }
 
 export interface HttpRequest {
@@ -73,7 +75,9 @@ export class FetchTransport implements Transport {
         body,
         redirect: "manual",
         signal: timer.signal,
+        ...UNCACHED,
       });
+      attempt.isResponding = true;
       return {
         status: response.type === "opaqueredirect" ? 307 : response.status,
         headers: response.headers,
@@ -90,6 +94,9 @@ export class FetchTransport implements Transport {
     return this.#fetch(url, { headers, redirect: "manual", signal });
   }
 }
+
+// Next.js 14 caches responses by default. Some edge runtimes reject the standard `cache` option.
+const UNCACHED: object = { next: { revalidate: 0 } };
 
 // Error codes which mean that no connection was established, so the request was not sent.
 const NOT_CONNECTED = new RegExp(

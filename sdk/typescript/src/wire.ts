@@ -349,6 +349,7 @@ export function parseJob(wire: Wire["Job"]): models.Job {
     failureHandler: wire.failure_handler ?? undefined,
     failureOf: wire.failure_of == null ? undefined : parseFailedJob(wire.failure_of),
     claim: wire.claim,
+    depth: wire.depth,
     progress: binaryOr(wire.progress_base64, wire.progress),
     lastAttempt: wire.last_attempt == null ? undefined : parseJobAttempt(wire.last_attempt),
     correlationId: wire.correlation_id ?? wire.id,
@@ -387,6 +388,9 @@ export function parseJobStep(wire: Wire["JobStep"]): models.JobStep {
     child: wire.child ?? undefined,
     errorType: wire.error_type ?? undefined,
     failures: wire.failures,
+    previouslyFailed:
+      wire.previously_failed == null ? undefined : parseTime(wire.previously_failed),
+    inBackoff: wire.in_backoff,
     result: binaryOr(wire.result_base64, wire.result),
   };
 }

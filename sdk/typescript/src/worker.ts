@@ -42,6 +42,8 @@ import { Alarm, Monitor, sleep } from "./waiting.js";
 
 type Wire = components["schemas"];
 
+/** More IDs would make a heartbeat too large. */
+const REPORTED_JOBS_MAX = 10_000;
 /** The server's limit for the jobs that one request claims, and for those that it reports. */
 const JOBS_PER_REQUEST = 256;
 const ID_CHARS_MAX = 128;
@@ -335,7 +337,7 @@ export class Worker {
     await this[PREPARE]?.();
     this[PREPARE] = undefined;
     const sentAt = performance.now();
-    const jobs = [...this.#leases].map(({ job }) => job.id);
+    const jobs = [...this.#leases].slice(0, REPORTED_JOBS_MAX).map(({ job }) => job.id);
     const declared = {
       cpuMillis: used(this.#leases, "cpuMillis"),
       memoryBytes: used(this.#leases, "memoryBytes"),

@@ -3,7 +3,7 @@
 import assert from "node:assert/strict";
 import { once } from "node:events";
 import { test } from "node:test";
-import { setImmediate as nextTurn } from "node:timers/promises";
+import { setTimeout as delay, setImmediate as nextTurn } from "node:timers/promises";
 
 import { z } from "zod";
 
@@ -13,6 +13,7 @@ import {
   InvalidRequest,
   type JobContext,
   JobFailed,
+  JobFailure,
   ResultTimeout,
   defineJob,
 } from "../src/node/index.js";
@@ -188,6 +189,71 @@ test("a retry reopens the failure that escaped, but not a handled one", async (t
   assert.deepEqual(calls, ["first card", "second card", "second card"]);
 });
 
+test("a retry does not reuse the call of an error path", async (t) => {
+  const { app, queue, run } = setUp(t);
+  const mail = defineJob<string>("mail", { queue });
+  app.job(mail, () => {});
+  let charges = 0;
+  const job = await run(async ({ step, call }) => {
+    try {
+      await step("charge", () => assert(++charges > 1, "declined"), { retry: { attempts: 1 } });
+    } catch (error) {
+      await call(mail, "declined");
+      throw error;
+    }
+    await call(mail, "your licence");
+  });
+  await assert.rejects(job.result(), /declined/);
+  await node.advance("1s");
+  await node.client.retryJob(job.id);
+  await assert.rejects(job.result(), /give this call a new name/);
+});
+
+test("a replay sees outcomes in their first order, even if decoding takes time", async (t) => {
+  const decode = async (value: unknown) => (value === "slow" && (await delay(20)), value);
+  const orders: number[][] = [];
+  const job = await setUp(t, { codec: { encode: (value) => value, decode } }).run(
+    async ({ step, snooze, job }) => {
+      const order: number[] = [];
+      const isStored = async (number: number) => {
+        for await (const { name } of node.client.listJobSteps(job.id))
+          if (name === String(number)) return true;
+        return false;
+      };
+      // Each step ends after the one with the next number. The last two fail.
+      const work = async (number: number) => {
+        if (number < 3) await eventually(() => isStored(number + 1));
+        assert(number > 1);
+        return number === 3 ? "slow" : "fast";
+      };
+      const branch = (number: number) =>
+        step(String(number), () => work(number), { retry: { attempts: 1 } })
+          .catch(() => {})
+          .then(() => order.push(number));
+      await Promise.all([0, 1, 2, 3].map(branch));
+      if (orders.push(order) === 1) snooze("0s");
+    },
+  );
+  await job.result();
+  assert.deepEqual(orders, Array(2).fill([3, 2, 1, 0]));
+});
+
+test("a step's backoff does not delay another branch", async (t) => {
+  const calls: string[] = [];
+  const job = await setUp(t).run(({ step, sleep }) =>
+    Promise.all([
+      step("claim", () => {
+        calls.push("claim");
+        throw new JobFailure("busy", { delay: "1d" });
+      }),
+      sleep("1h").then(() => step("remind", () => calls.push("remind"))),
+    ]),
+  );
+  await node.advance("2h");
+  assert.deepEqual(calls, ["claim", "remind"]);
+  await job.cancel();
+});
+
 test("a caught snooze still returns the job to its queue", async (t) => {
   const job = await setUp(t).run((context) => (async () => context.snooze("1h"))().catch(() => {}));
   await eventually(async () => (await job.get()).lastAttempt?.state === "released");
@@ -248,7 +314,7 @@ test("steps that start together, or follow each other, can share a name", async 
   ]);
 });
 
-test("branches that reuse a name fail on replay instead of swapping results", async (t) => {
+test("branches that reuse a name keep their results, or fail if they overlap", async (t) => {
   const job = await setUp(t).run(async ({ step, sleep }) => {
     const branch = (name: string, before?: Promise<unknown>) =>
       step(name, () => before).then(() => step("save", () => name));
@@ -260,7 +326,12 @@ test("branches that reuse a name fail on replay instead of swapping results", as
     await sleep("1ms");
     return saved;
   });
-  await assert.rejects(job.result(), failsAtOnce(/step "save" is used by concurrent branches/));
+  assert.deepEqual(await job.result(), ["slow", "fast"]);
+
+  const overlapping = await setUp(t).run(({ step, wait }) =>
+    Promise.all([wait("go"), step("first", () => 1).then(() => wait("go"))]),
+  );
+  await assert.rejects(overlapping.result(), failsAtOnce(/"go" is used by concurrent branches/));
 });
 
 test("a child or a schedule rejects an explicit key", async (t) => {
@@ -457,7 +528,8 @@ test("middleware wraps jobs, children and schedules; a suspension is no error", 
   });
   app.job(child, (context, n) => (context.job.claim === 1 ? context.snooze("1m") : n + 1));
   app.job(parent, ({ call }, n) => call(child, n));
-  app.schedule(queue, parent, 1, { every: "1h", count: 1, labels: { a: "1" } });
+  const at = [new Date((await node.advance("0s")).getTime() + 3_600_000)];
+  app.schedule(queue, parent, 1, { at, labels: { a: "1" } });
   await start({ concurrency: 1 });
   const { job, retry } = await node.client.getSchedule(queue);
   assert.deepEqual([job?.payload, job?.labels, retry?.attempts], [{ wrapped: 1 }, { a: "1" }, 3]);
@@ -468,6 +540,15 @@ test("middleware wraps jobs, children and schedules; a suspension is no error", 
     "child 1: 2",
     "parent 1: 2",
   ]);
+});
+
+test("a schedule that has ended does not stop the worker", async (t) => {
+  const { app, queue, start } = setUp(t);
+  const job = defineJob<null>("a", { queue });
+  app.job(job, () => {});
+  app.schedule(queue, job, null, { every: "1h", until: new Date("2020-01-01") });
+  await start();
+  assert.throws(() => app.schedule("counted", job, null, { every: "1h", count: 1 }), /use until/);
 });
 
 test("an invalid schedule stops the worker", async (t) => {

@@ -243,7 +243,8 @@ test("onFailure runs after a final failure or a cancellation, however the job be
     if (name !== "succeeded") throw new JobFailure("declined");
   });
   app.job(parent, async ({ call }) => void (await call(work, "child")));
-  app.schedule(queue, work, "scheduled", { every: "1h", count: 1 });
+  const at = [new Date((await node.advance("0s")).getTime() + 3_600_000)];
+  app.schedule(queue, work, "scheduled", { at });
   await start();
   const [failed, cancelled] = await app.enqueueMany(work, ["failed", "cancelled", "succeeded"]);
   await app.enqueue(parent, undefined);

@@ -46,7 +46,7 @@ function bullmqGuideCode(): string {
   assert.ok(calls.length && options.length);
   const statements = [...calls, ...options.map((option) => `app.enqueue(send, mail, ${option})`)];
   return `import { JobFailure } from "boomerang-sdk";
-    declare const id: string, date: Date;
+    declare const id: string, date: Date, until: Date;
     ${bullmqExamples}
     app.job(send, (ctx, mail) => {
       ${statements.map((statement) => `() => { ${statement} };`).join("\n")}

@@ -100,6 +100,20 @@ test("hedges stay within the budget when all nodes are slow", LIMIT, async () =>
   assert(requests >= 520 && requests <= 500 + limit, `${requests} requests`);
 });
 
+test("a large request is hedged once, and a slow response never", LIMIT, async (t) => {
+  const slow = await fakeNode(t, (_, response) => setTimeout(succeed, 600, response));
+  await connect([slow.url], { hedgeDelay: "50ms" }).signalJob("job", "go", "x".repeat(40_000));
+  assert(slow.requests <= 2, `${slow.requests} requests`);
+
+  const trickling = await fakeNode(t, (_, response) => {
+    response.write("{");
+    setTimeout(() => response.end("}"), 1_500);
+  });
+  await connect([trickling.url], { hedgeDelay: "300ms" }).signalJob("job", "go");
+  // A pause of this process can cause one hedge.
+  assert(trickling.requests <= 2, `${trickling.requests} requests`);
+});
+
 test(
   "at most three attempts are in flight, and a slow first one can still win",
   LIMIT,

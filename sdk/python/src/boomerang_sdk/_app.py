@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 import logging
+from contextlib import suppress
 from functools import partial
 from typing import (
     TYPE_CHECKING,
@@ -42,6 +43,7 @@ from ._producer_async import AsyncHandleCalls, AsyncJobCalls
 from ._requests import check_options
 from ._worker import Worker
 from ._worker_async import AsyncWorker
+from .errors import TooLate
 from .models import Created, Job, JobScheduleOptions, NewJob
 
 if TYPE_CHECKING:
@@ -226,18 +228,25 @@ class App:
         """Declares a schedule. It is stored when a worker starts, or by `put_schedules`."""
         check_options(options, JobScheduleOptions)
         _values.at("payload", job._payload.encode, payload)
+        if options.get("count") is not None:
+            raise ValueError(
+                f"schedule {name!r} has a count, which would start again with a later worker: "
+                "use until"
+            )
         if name in self._schedules:
             raise ValueError(f"two schedules have the name {name!r}: rename one of them")
         self._schedules[name] = job, payload, options
 
     def put_schedules(self) -> None:
-        """Creates or replaces the declared schedules. Never deletes one."""
+        """Creates or replaces the declared schedules that have not ended. Never deletes one."""
         for name, (job, payload, options) in self._schedules.items():
-            job.put_schedule(name, payload, **options)
+            with suppress(TooLate):
+                job.put_schedule(name, payload, **options)
 
     async def put_schedules_async(self) -> None:
         for name, (job, payload, options) in self._schedules.items():
-            await job.put_schedule_async(name, payload, **options)
+            with suppress(TooLate):
+                await job.put_schedule_async(name, payload, **options)
 
     def worker(self, **options: Unpack[WorkerOptions]) -> Worker:
         """Returns a worker for the jobs that have handlers so far.

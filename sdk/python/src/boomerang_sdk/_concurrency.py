@@ -10,8 +10,10 @@ may replace them after this module has been imported.
 from __future__ import annotations
 
 import asyncio
+import bisect
 import contextvars
 import inspect
+import itertools
 import math
 import os
 import queue
@@ -23,6 +25,12 @@ from functools import partial
 from typing import Any, Callable, Coroutine, Optional
 
 _IDLE_THREAD_SECONDS = 10.0
+_WAITING_MODULES = {
+    "asyncio.locks",
+    "asyncio.queues",
+    "asyncio.taskgroups",
+    f"{__package__}._context_async",
+}
 
 # Prevents garbage collection: the event loop holds only weak references to tasks.
 _tasks: set[asyncio.Task[None]] = set()
@@ -33,6 +41,16 @@ def _start_task(coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
     _tasks.add(task)
     task.add_done_callback(_tasks.discard)
     return task
+
+
+def _is_busy(task: asyncio.Task[Any]) -> bool:
+    """False if the task has ended, is in a step, or waits for other tasks."""
+    coroutine: Any = task.get_coro()
+    while frame := getattr(coroutine, "cr_frame", None):
+        if frame.f_globals.get("__name__") in _WAITING_MODULES:
+            return False
+        coroutine = coroutine.cr_await
+    return not task.done()
 
 
 def _remaining(deadline: float) -> Optional[float]:
@@ -81,6 +99,11 @@ class Runtime:
         return frame or threading.current_thread()
 
     @staticmethod
+    def has_busy_sibling() -> bool:
+        """Whether an error in this branch would cancel another that is at work outside a step."""
+        return False
+
+    @staticmethod
     def resolve(value: Any) -> Any:
         """Returns the result of a function that may be either blocking or a coroutine function."""
         return asyncio.run(value) if inspect.iscoroutine(value) else value
@@ -117,6 +140,19 @@ class AsyncRuntime:
     @staticmethod
     def current_task() -> object:
         return asyncio.current_task()
+
+    @staticmethod
+    def has_busy_sibling() -> bool:
+        # No public API leads from a task to its `TaskGroup`.
+        callbacks = getattr(asyncio.current_task(), "_callbacks", None) or ()
+        groups = (getattr(callback, "__self__", None) for callback, _ in callbacks)
+        return any(
+            _is_busy(task)
+            for group in groups
+            if type(group).__name__ == "TaskGroup"
+            for task in getattr(group, "_tasks", ())
+            if task is not asyncio.current_task()
+        )
 
     @staticmethod
     async def resolve(value: Any) -> Any:
@@ -207,6 +243,54 @@ class AsyncMonitor:
             finally:
                 self._waiters.remove(waiter)
         return True
+
+
+class Turns:
+    """Lets concurrent branches continue in the order of their keys.
+
+    Threads have no order to preserve: the next may overtake one that has had its turn.
+    """
+
+    def reserve(self, key: Any) -> Any:
+        """Returns a ticket, for `take` and `leave`."""
+
+    def take(self, ticket: Any) -> None:
+        """Waits until the branches with lower keys have continued."""
+
+    def leave(self, ticket: Any) -> None:
+        pass
+
+
+class AsyncTurns:
+    def __init__(self) -> None:
+        self._tickets: list[tuple[Any, int]] = []
+        self._numbers = itertools.count()
+        self._waiters: dict[tuple[Any, int], asyncio.Future[None]] = {}
+
+    def reserve(self, key: Any) -> Any:
+        ticket = key, next(self._numbers)
+        bisect.insort(self._tickets, ticket)
+        return ticket
+
+    async def take(self, ticket: Any) -> None:
+        self._waiters[ticket] = waiter = asyncio.get_running_loop().create_future()
+        self._wake_first_soon()
+        await waiter
+
+    def leave(self, ticket: Any) -> None:
+        self._tickets.remove(ticket)
+        self._waiters.pop(ticket, None)
+        self._wake_first_soon()
+
+    def _wake_first_soon(self) -> None:
+        """Runs after the tasks that are ready, which may reserve lower keys."""
+
+        def wake_first() -> None:
+            if self._tickets and (waiter := self._waiters.get(self._tickets[0])):
+                resolve(waiter)
+
+        if self._waiters:
+            asyncio.get_running_loop().call_soon(wake_first)
 
 
 class Promise:

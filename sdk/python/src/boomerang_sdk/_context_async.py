@@ -14,6 +14,7 @@ handler, or a thread or task that it starts. Two rules of docs/reference/job-ste
 from __future__ import annotations
 
 import asyncio
+import math
 import re
 import sys
 from contextlib import contextmanager, suppress
@@ -39,7 +40,7 @@ from typing import (
 
 from . import _output, _requests, _values
 from ._bridge import AsyncBridge, chain
-from ._concurrency import AsyncBackground, AsyncMonitor, AsyncRuntime, log_later
+from ._concurrency import AsyncBackground, AsyncMonitor, AsyncRuntime, AsyncTurns, log_later
 from ._framework import (
     CallOptions,
     ChildFailed,
@@ -86,6 +87,8 @@ _BRANCH_QUIET_SECONDS = 0.05
 # On a test node, how long a slow branch has to reach its stored steps.
 _REPLAY_LINGER_SECONDS = 3.0
 _LINGER_MARGIN_SECONDS = 0.25
+# How long a suspension waits for the branches of a `TaskGroup`, which it would cancel.
+_SIBLING_WAIT_SECONDS = 10.0
 _CONTROL_CHARACTER = re.compile(r"[\x00-\x1f\x7f-\x9f]")
 
 
@@ -184,16 +187,23 @@ class AsyncContext(AsyncSteps):
             self._client = AsyncBridge.client(app.client)
             self._state = AsyncMonitor()
             lease._on_stop.append(self._state.wake)
-        self._stored: dict[tuple[str, str, int], _Step] = {
-            _identity(step): step for step in lease._claim.get("steps", [])
-        }
+        self._stored: dict[tuple[str, str, int], _Step] = {}
+        self._positions: dict[tuple[str, str, int], int] = {}
+        # The stored failures that no branch has raised in this attempt.
+        self._unseen_failures: set[tuple[str, str, int]] = set()
+        self._remember(lease._claim.get("steps", []))
         # The attempt's number, as it counts against the job's retry policy.
         self._attempt = self.job.attempt
         # For each kind and name: how often it was used, and by which task.
         self._uses: dict[tuple[str, str], tuple[int, object]] = {}
         self._active_steps = 0
-        # The branches that have a failure to raise, and wait for the others to be idle.
-        self._deferred_failures = 0
+        # The steps that were numbered, but whose coroutine has not started.
+        self._unawaited: set[tuple[str, str, int]] = set()
+        self._turns = AsyncTurns()
+        # The `_end_order` of each branch that has a failure to raise once the others are idle.
+        self._deferred_failures: list[tuple[str, int]] = []
+        # The steps that a retry of the job has reopened, and that have succeeded since.
+        self._recovered: list[_Step] = []
         # Increases whenever a branch makes progress.
         self._progress_count = 0
         # Why no step may start: a stop, a snooze or a mistake.
@@ -285,7 +295,7 @@ class AsyncContext(AsyncSteps):
         """
         return self._call(
             job,
-            self._number_calls(name or job.name, [payload], options),
+            self._number_calls(job, name, [payload], options),
             options,
             lambda results: _all_succeeded(results)[0],
         )
@@ -301,7 +311,7 @@ class AsyncContext(AsyncSteps):
         """Like `call`, for children that run concurrently. Waits for all, even if one fails."""
         return self._call(
             job,
-            self._number_calls(name or job.name, list(payloads), options),
+            self._number_calls(job, name, list(payloads), options),
             options,
             _all_succeeded,
         )
@@ -317,7 +327,7 @@ class AsyncContext(AsyncSteps):
         """Like `call_all`, but returns a `ChildFailed` in place of each missing result."""
         return self._call(
             job,
-            self._number_calls(name or job.name, list(payloads), options),
+            self._number_calls(job, name, list(payloads), options),
             options,
             lambda results: results,
         )
@@ -336,9 +346,11 @@ class AsyncContext(AsyncSteps):
         result: _values.Converter,
         retry: Optional[Retry],
     ) -> Any:
+        self._unawaited.discard(_identity(step))
         error = None
         cancelled: list[BaseException] = []
-        if self._is_unfinished(step):
+        is_in_backoff = self._stored.get(_identity(step), {}).get("in_backoff")
+        if self._is_unfinished(step) and not is_in_backoff:
             with self._active_step(step):
                 started_at = monotonic()
                 reset = current_step.set(step["name"])
@@ -381,7 +393,30 @@ class AsyncContext(AsyncSteps):
                     exc_info=error,
                 )
             raise StepFailed(stored) from error
-        return await self._result_of(stored, result)
+        return await self._in_turn([stored], partial(self._result_of, stored, result))
+
+    def _end_order(self, stored: list[_Step]) -> tuple[str, int]:
+        """When the last of the steps has ended, and its position among all steps."""
+        ends = ((step["ended"], self._positions[_identity(step)]) for step in stored)
+        return max(ends, default=("", 0))
+
+    async def _in_turn(self, stored: list[_Step], read: Callable[[], Awaitable[R]]) -> R:
+        """Returns the outcomes of concurrent branches in the order in which their steps ended."""
+        self._recovered.extend(
+            step for step in stored if "previously_failed" in step and step["state"] == "succeeded"
+        )
+        if AsyncRuntime.current_task() == self._handler_task:
+            return await read()
+        ticket = self._turns.reserve(self._end_order(stored))
+        with self._state.lock:
+            self._active_steps += 1
+        try:
+            outcome = await read()
+            await self._turns.take(ticket)
+            return outcome
+        finally:
+            self._turns.leave(ticket)
+            self._leave_step()
 
     async def _encode_patiently(self, step: _Step, result: Any) -> Any:
         """Retries the codec for one lease duration. A new attempt would repeat the effect."""
@@ -424,6 +459,7 @@ class AsyncContext(AsyncSteps):
         time: Union[Duration, datetime, None],
         payload: Optional[_values.Converter],
     ) -> Any:
+        self._unawaited.discard(_identity(step))
         if self._is_unfinished(step):
             with self._active_step(step):
                 if isinstance(time, timedelta):
@@ -435,9 +471,13 @@ class AsyncContext(AsyncSteps):
                 )
                 await self._record([{**step, **_requests.to_wire(arguments)}])
         (stored,) = await self._outcomes([step])
-        if payload is None or stored["state"] == "timed_out":
-            return None
-        return Signal(await self._result_of(stored, payload, "payload"))
+
+        async def read() -> Any:
+            if payload is None or stored["state"] == "timed_out":
+                return None
+            return Signal(await self._result_of(stored, payload, "payload"))
+
+        return await self._in_turn([stored], read)
 
     async def _call(
         self,
@@ -446,6 +486,7 @@ class AsyncContext(AsyncSteps):
         options: CallOptions,
         read: Callable[[list[Any]], R],
     ) -> R:
+        self._unawaited.difference_update(_identity(step) for step, _ in calls)
         if unfinished := [step for step, _ in calls if self._is_unfinished(step)]:
             new = [
                 (step, payload)
@@ -474,20 +515,50 @@ class AsyncContext(AsyncSteps):
                     submit_async(self._app, children, record, encode) if children else record([])
                 )
 
-        return read(
-            [
+        outcomes = await self._outcomes([step for step, _ in calls])
+
+        async def results() -> list[Any]:
+            return [
                 ChildFailed(stored)
                 if stored["state"] == "failed"
                 else await self._result_of(stored, job._result)
-                for stored in await self._outcomes([step for step, _ in calls])
+                for stored in outcomes
             ]
-        )
+
+        return read(await self._in_turn(outcomes, results))
 
     def _number_calls(
-        self, name: str, payloads: list[Any], options: CallOptions
+        self,
+        job: JobDefinition[Any, Any],
+        name: Optional[str],
+        payloads: list[Any],
+        options: CallOptions,
     ) -> list[tuple[_Step, Any]]:
         _requests.check_options(options, CallOptions)
-        return list(zip(self._number("call", name, len(payloads)), payloads))
+        steps = self._number("call", name or job.name, len(payloads))
+        # Another branch may not depend on the recovered steps.
+        if not name and self._recovered and AsyncRuntime.current_task() == self._handler_task:
+            for step in steps:
+                self._reject_stale_call(step)
+        return list(zip(steps, payloads))
+
+    def _reject_stale_call(self, call: _Step) -> None:
+        """Fails the job if the stored call was the handler's reaction to a failure that is gone.
+
+        The handler has not chosen the call's name, and now probably wants another child.
+        """
+        started = self._stored.get(_identity(call), {}).get("started", "")
+        for step in self._recovered:
+            if (
+                step["name"] != call["name"]
+                and step["previously_failed"] <= started < step["ended"]
+            ):
+                message = (
+                    f"call {call['name']!r} was stored after step {step['name']!r} had failed, but "
+                    "that step has now succeeded: give this call a new name to start another "
+                    "child, or its current name to keep the stored one"
+                )
+                self._end(JobFailure(message, permanent=True))
 
     def _number(self, kind: str, name: str, count: int = 1) -> list[_Step]:
         """Identifies the next `count` steps.
@@ -532,6 +603,7 @@ class AsyncContext(AsyncSteps):
                     )
                 )
             self._uses[kind, name] = used + count, task
+            self._unawaited.update((kind, name, used + 1 + index) for index in range(count))
             self._progress_count += 1
         return [
             {"kind": kind, "name": name, "occurrence": used + 1 + index} for index in range(count)
@@ -621,32 +693,63 @@ class AsyncContext(AsyncSteps):
         stored = [self._stored[_identity(step)] for step in steps]
         if any(step["state"] == "pending" for step in stored):
             linger = max(self._linger, _REPLAY_LINGER_SECONDS if self._unreached_step() else 0)
-            await self._until_idle(linger, lambda: self._active_steps or self._deferred_failures)
+            await self._until_all_wait(linger)
             with self._state:
                 self._check()
                 if not self._is_closed:
                     self._suspended_at = self._suspended_at or monotonic()
                 self._suspended_tasks.add(AsyncRuntime.current_task())
             raise self._suspension
-        if any(step["state"] == "failed" for step in stored):
+        order = self._end_order(stored)
+        if any(step["state"] == "failed" for step in stored) or self._follows_unseen_failure(order):
+            # The earliest failure goes first, so that every attempt sees the same order.
             with self._state.lock:
-                self._deferred_failures += 1
+                self._deferred_failures.append(order)
             try:
-                await self._until_idle(0, lambda: self._active_steps)
+                await self._until_idle(
+                    0, lambda: self._active_steps or min(self._deferred_failures) < order
+                )
             finally:
                 with self._state:
-                    self._deferred_failures -= 1
+                    self._deferred_failures.remove(order)
+                    self._unseen_failures.difference_update(map(_identity, stored))
                     self._progress_count += 1
         return stored
+
+    def _follows_unseen_failure(self, order: tuple[str, int]) -> bool:
+        """Whether a sleep, wait or child was pending when another branch's step failed.
+
+        The handler saw that failure first, and may have cancelled this branch.
+        """
+        with self._state.lock:
+            ends = [self._stored[identity]["ended"] for identity in self._unseen_failures]
+        is_later = any(ended < order[0] for ended in ends)
+        return is_later and AsyncRuntime.current_task() != self._handler_task
+
+    async def _until_all_wait(self, linger: float) -> None:
+        """Waits until a suspension would interrupt no other branch."""
+        timeout = self.job.timeout.total_seconds() if self.job.timeout else math.inf
+        deadline = monotonic() + min(_SIBLING_WAIT_SECONDS, timeout / 2)
+        while True:
+            await self._until_idle(linger, lambda: self._active_steps or self._deferred_failures)
+            if self._is_over() or not AsyncRuntime.has_busy_sibling():
+                return
+            if monotonic() > deadline:
+                self._lease._logger.warning(
+                    "job %s: the suspension cancels a branch of a TaskGroup: move its slow work "
+                    "into a step",
+                    self.job.id,
+                )
+                return
+
+    def _is_over(self) -> object:
+        return self._ending or self._suspended_at or self._is_closed or self.stopped
 
     async def _until_idle(self, seconds: float, is_busy: Callable[[], object]) -> None:
         """Waits until the other branches have made no progress for this long."""
         if AsyncRuntime.current_task() != self._handler_task:
             seconds = max(seconds, _BRANCH_QUIET_SECONDS)
-
-        def is_over() -> object:
-            return self._ending or self._suspended_at or self._is_closed or self.stopped
-
+        is_over = self._is_over
         last_seen: Optional[int] = None
         try:
             while last_seen != self._progress_count and not is_over():
@@ -670,11 +773,19 @@ class AsyncContext(AsyncSteps):
         except BoomerangError as error:
             message = f"cannot store step {steps[0]['name']!r}: {error.detail}"
             self._end(JobFailure(message, permanent=isinstance(error, InvalidRequest)))
-        self._stored.update((_identity(step), step) for step in response["steps"])
+        self._remember(response["steps"])
         if is_progress:
             self._attempt = 1
         if response["cancel"]:
             self._lease._cancel()
+
+    def _remember(self, steps: list[_Step]) -> None:
+        with self._state.lock:
+            for step in steps:
+                self._stored[_identity(step)] = step
+                self._positions.setdefault(_identity(step), len(self._positions))
+                if step["state"] == "failed":
+                    self._unseen_failures.add(_identity(step))
 
     def _convert(
         self, step: _Step, convert: _values.Convert, value: Any, path: str = "result"
@@ -707,7 +818,7 @@ class AsyncContext(AsyncSteps):
         error_overrides_suspension = isinstance(error, Exception) and (
             AsyncRuntime.BRANCHES_SHARE_THREADS or self._has_returned
         )
-        self._has_returned = True
+        had_returned, self._has_returned = self._has_returned, True
         error_overrides_snooze = isinstance(self._ending, Suspended) and isinstance(
             error, Exception
         )
@@ -720,6 +831,10 @@ class AsyncContext(AsyncSteps):
                     self.job.id,
                     _output.stack_of(error).rstrip(),
                 )
+            # The handler may have been about to end when a branch that it had left suspended.
+            is_late = not had_returned and self._handler_task not in self._suspended_tasks
+            if is_late and (error is None or isinstance(error, Exception)):
+                self._request_wakeup()
             error = self._suspension if self._step_error is None else self._step_error
         error = self._step_error if error is None else error
         if isinstance(error, Suspended) or (error is None and self._active_steps):
@@ -817,6 +932,11 @@ class AsyncContext(AsyncSteps):
             if suspended is self._suspension:
                 self._check_replay()
             raise
+        if self._unawaited:
+            kind, name, _ = min(self._unawaited)
+            noun = "step" if kind == "run" else kind
+            message = f"the handler returned without awaiting the {noun} {name!r}: add `await`"
+            raise JobFailure(message, permanent=True)
         self._check_replay()
         return _validate("result", job._result.encode, result)
 
@@ -834,7 +954,7 @@ class AsyncContext(AsyncSteps):
             async for page in self._client._pages(
                 _requests.resource_path("jobs", self.job.id, "/steps"), {}, 1_000
             ):
-                self._stored.update((_identity(step), step) for step in page["steps"])
+                self._remember(page["steps"])
         # The retries of steps since the job last made progress were counted against those steps.
         for step in reversed(self._stored.values()):
             if step["kind"] != "run" or step["state"] == "succeeded":

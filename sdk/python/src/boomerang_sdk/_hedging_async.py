@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Callable, Optional, Union
 from ._concurrency import AsyncExecutor, AsyncMonitor
 from ._protocol import Response
 from ._requests import error_from_response
-from ._retries import RETRYABLE, Attempts
+from ._retries import RETRYABLE, Attempts, hedge_cost
 from .errors import BoomerangError
 
 if TYPE_CHECKING:
@@ -147,10 +147,15 @@ class AsyncRace:
     def _pay_for_hedge(self) -> bool:
         if self._may_leave_silent_node():
             self._has_left_silent_node = True
-        elif self._nodes.take_token():
-            self._tokens_spent += 1
-        else:
+            return True
+        # The call may only be waiting for a slow link, which further copies would have to share.
+        cost = hedge_cost(len(self._first.request))
+        if any(exchange.is_responding for exchange in self._in_flight):
             return False
+        if (cost > 1 and self._attempts.has_paid_for_hedge) or not self._nodes.take_tokens(cost):
+            return False
+        self._attempts.has_paid_for_hedge = True
+        self._tokens_spent += cost
         return True
 
     def _declare_winner(self, winner: AsyncExchange) -> None:

@@ -209,7 +209,7 @@ class Exchange:
         self.is_sent = False
         self.interruptible = Interruptible()
         self._pool = pool
-        self._request = request
+        self.request = request
         self._attempts = attempts
         self._limit = pool.limits.get((traffic, is_hedge))
         self._needs_new_connection = is_hedge and len(attempts.nodes) == 1
@@ -218,6 +218,10 @@ class Exchange:
         self._head: Optional[Response] = None
         self._is_reusable = False
         self._is_cancelled = False
+
+    @property
+    def is_responding(self) -> bool:
+        return self._head is not None
 
     def run_until_overdue(self) -> Optional[Response]:
         """Returns `None` if the request is overdue, and an `Race` must continue it."""
@@ -264,7 +268,7 @@ class Exchange:
         assert self._connection
         self.is_sent = True
         self.overdue_at += self.wait
-        self._connection.socket.send(self._request)
+        self._connection.socket.send(self.request)
 
     def receive(self, deadline: float) -> Response:
         assert self._connection

@@ -210,7 +210,7 @@ class AsyncExchange:
         self.is_sent = False
         self.interruptible = AsyncInterruptible()
         self._pool = pool
-        self._request = request
+        self.request = request
         self._attempts = attempts
         self._limit = pool.limits.get((traffic, is_hedge))
         self._needs_new_connection = is_hedge and len(attempts.nodes) == 1
@@ -219,6 +219,10 @@ class AsyncExchange:
         self._head: Optional[Response] = None
         self._is_reusable = False
         self._is_cancelled = False
+
+    @property
+    def is_responding(self) -> bool:
+        return self._head is not None
 
     async def run_until_overdue(self) -> Optional[Response]:
         """Returns `None` if the request is overdue, and an `AsyncRace` must continue it."""
@@ -265,7 +269,7 @@ class AsyncExchange:
         assert self._connection
         self.is_sent = True
         self.overdue_at += self.wait
-        self._connection.socket.send(self._request)
+        self._connection.socket.send(self.request)
 
     async def receive(self, deadline: float) -> Response:
         assert self._connection

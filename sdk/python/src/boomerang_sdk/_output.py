@@ -157,8 +157,14 @@ def step_failure(error: Exception, retry: Optional[Retry]) -> dict[str, Any]:
     if isinstance(error, JobFailure) and error.permanent:
         retry = {"attempts": 1}
     error_type = type(error).__name__
+    delay = error.delay if isinstance(error, JobFailure) else None
     return _requests.to_wire(
-        {"error": _error_text(message or error_type), "error_type": error_type, "retry": retry}
+        {
+            "error": _error_text(message or error_type),
+            "error_type": error_type,
+            "retry": retry,
+            "delay": delay,
+        }
     )
 
 

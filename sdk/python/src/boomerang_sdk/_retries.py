@@ -25,6 +25,7 @@ _SILENT_SECONDS = 10.0
 _FAILED_SECONDS = 60.0
 # The hedge budget also gains one token per second.
 _TOKENS_MAX = 20.0
+_BYTES_PER_TOKEN = 32 << 10
 _TOKENS_PER_CALL = 0.1
 _STATE_CHANGES = re.compile(
     r"/v1/(runs/complete|[^/]+/[^/]+/(pause|resume|cancel|retry|trigger|backfill|drain|leave"
@@ -57,6 +58,10 @@ class Claim:
         self.id = secrets.token_hex(16)
         self.is_repeat = False
         """Set once a copy may have claimed jobs. Later copies only ask for those."""
+
+
+def hedge_cost(request_bytes: int) -> int:
+    return min(int(_TOKENS_MAX), 1 + request_bytes // _BYTES_PER_TOKEN)
 
 
 class Nodes:
@@ -164,13 +169,13 @@ class Nodes:
         self.silent_at[url] = time.monotonic()
         return True
 
-    def take_token(self) -> bool:
+    def take_tokens(self, count: int) -> bool:
         now = time.monotonic()
         self._tokens = min(_TOKENS_MAX, self._tokens + now - self._refilled_at)
         self._refilled_at = now
-        if self._tokens < 1:
+        if self._tokens < count:
             return False
-        self._tokens -= 1
+        self._tokens -= count
         return True
 
     def refund(self, tokens: int) -> None:
@@ -213,6 +218,7 @@ class Attempts:
         """If false, the call fails as soon as no node accepts a connection."""
         self.claim: Optional[Claim] = None
         self.outcome_unknown = False
+        self.has_paid_for_hedge = False
         self._attempt_timeout = attempt_timeout + wait
         self._failures = 0
         self._unreachable: set[str] = set()

@@ -24,7 +24,17 @@ from typing import Any, Callable, Iterable
 from weakref import WeakValueDictionary
 from zoneinfo import ZoneInfo
 
-from ._values import Converter, ValidationError, at, attributes, checked, converter, is_model
+from ._values import (
+    SORTED_TYPES,
+    Converter,
+    ValidationError,
+    at,
+    attributes,
+    checked,
+    converter,
+    is_model,
+    type_of,
+)
 
 _TYPE = "$type"
 _FACTORIES = {kind.__name__: kind for kind in (list, set, dict, int, float, str)}
@@ -40,7 +50,7 @@ def _pairs(mapping: Any) -> list[Any]:
 
 # For each type: how to split a value into items, and how to build it from them.
 _ITEMS: dict[type, tuple[Callable[[Any], Iterable[Any]], Callable[[list[Any]], Any]]] = {
-    **{kind: (list, kind) for kind in (list, tuple, set, frozenset)},
+    **{kind: (list, SORTED_TYPES.get(kind, kind)) for kind in (list, tuple, set, frozenset)},
     **{kind: (_pairs, kind) for kind in (dict, OrderedDict)},
     Counter: (_pairs, lambda pairs: Counter(dict(pairs))),
     defaultdict: (
@@ -106,7 +116,7 @@ def _encode(value: Any) -> Any:
 
 
 def _encode_typed(value: Any) -> dict[str, Any]:
-    kind = type(value)
+    kind = type_of(value)
     name = _name_of(kind)
     _stored_types[name] = kind
     try:

@@ -27,7 +27,7 @@ from enum import Enum, Flag
 from functools import cached_property, lru_cache, partial
 from itertools import product
 from pathlib import PurePath
-from typing import Any, Callable, Collection, Literal, NamedTuple, TypeVar, Union
+from typing import Any, Callable, Collection, Iterator, Literal, NamedTuple, TypeVar, Union
 from uuid import UUID
 
 Convert = Callable[[Any], Any]
@@ -125,11 +125,34 @@ def attributes(value: Any) -> dict[str, Any]:
     return state
 
 
+class _Sorted:
+    """Iterates in the same order in every process, so that a replay repeats a loop's steps."""
+
+    def __iter__(self) -> Iterator[Any]:
+        return iter(sorted(super().__iter__(), key=repr))  # type: ignore[misc]
+
+
+class SortedSet(_Sorted, set[Any]):
+    pass
+
+
+class SortedFrozenset(_Sorted, frozenset[Any]):
+    pass
+
+
+SORTED_TYPES: dict[type, type] = {set: SortedSet, frozenset: SortedFrozenset}
+
+
+def type_of(value: Any) -> Any:
+    """Like `type`, but a decoded set counts as a plain one."""
+    return type(value).__bases__[1] if isinstance(value, _Sorted) else type(value)
+
+
 def _compare(sent: Any, arrived: Any, path: str = "") -> None:
     """Raises unless the values have the same type and content, at every level."""
     if sent is arrived:
         return None
-    kind = type(sent)
+    kind = type_of(sent)
     is_record = dataclasses.is_dataclass(arrived) or is_model(type(arrived))
     if is_record and kind is type(arrived) and _has_same_objects(sent, arrived):
         return None
@@ -140,9 +163,9 @@ def _compare(sent: Any, arrived: Any, path: str = "") -> None:
         arrived = {name: getattr(arrived, name, item) for name, item in sent.items()}
     elif kind is int and type(arrived) in (float, Decimal) and sent == arrived:
         return None
-    elif kind is not type(arrived):
+    elif kind is not type_of(arrived):
         raise ValidationError(
-            f"{kind.__name__} would arrive as {type(arrived).__name__}: "
+            f"{kind.__name__} would arrive as {type_of(arrived).__name__}: "
             "convert it, or declare its type",
             path,
         )
@@ -316,7 +339,7 @@ def _sequence(kind: type, members: list[Converter], is_fixed: bool) -> Converter
         ]
 
     decode = partial(convert, [member.decode for member in members])
-    build = getattr(kind, "_make", kind)
+    build = getattr(kind, "_make", SORTED_TYPES.get(kind, kind))
     return Converter(
         partial(convert, [member.encode for member in members]), lambda value: build(decode(value))
     )

@@ -72,6 +72,8 @@ _REPEAT_CLAIM_WHILE_STOPPING = 5.0
 _REPEAT_CLAIM_DELAY_MAX = 0.5
 # Seconds after which a job that waits for a slot is released, so that another worker can run it.
 _PREFETCH_WAIT_MAX = 1.0
+# More IDs would make a heartbeat too large.
+_REPORTED_JOBS_MAX = 10_000
 _FATAL = (Unauthorized, InvalidRequest, Conflict)
 # Seconds to wait, once the shutdown grace period is over, for handlers to stop and for their
 # outcomes to be reported.
@@ -488,7 +490,7 @@ class _Slots:
         with self._lifecycle.lock:
             return {
                 **self._resources.usage(self._running_jobs()),
-                "jobs": [lease.job.id for lease in self.leases],
+                "jobs": [lease.job.id for lease in self.leases][:_REPORTED_JOBS_MAX],
             }
 
     async def until(self, predicate: Callable[[], object], deadline: float) -> None:

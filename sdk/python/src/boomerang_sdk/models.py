@@ -893,7 +893,9 @@ class NewJobStep(_NewJobStepRequired, total=False):
     elapsed: Optional[Duration]
     """Only for a run: how long the function took."""
     delay: Optional[Duration]
-    """The duration of a sleep, or the timeout of a wait. Set at most one of `delay` and `due`."""
+    """The duration of a sleep, or the timeout of a wait. With `error`, it replaces the backoff.
+    Set at most one of `delay` and `due`.
+    """
     due: Optional[Instant]
     """When a sleep ends or a wait times out."""
     error: Optional[str]
@@ -2423,6 +2425,8 @@ class Job:
     """Present if this job runs the `failure_handler` of another."""
     claim: int
     """How often workers have claimed the job. Unlike `attempt`, it also grows after a release."""
+    depth: int
+    """The number of jobs above this one: 0 without a `parent`, 1 for a child, and so on."""
     progress: Any
     """Most recent progress reported by a heartbeat of any attempt. A string, bytes or any JSON
     value.
@@ -2502,6 +2506,7 @@ class Job:
                 if wire.get("failure_of") is None
                 else FailedJob.of(wire["failure_of"]),
                 "claim": wire["claim"],
+                "depth": wire["depth"],
                 "progress": decode_field(wire, "progress"),
                 "last_attempt": None
                 if wire.get("last_attempt") is None
@@ -2614,6 +2619,12 @@ class JobStep:
     """The type of the function's error, in the worker's language."""
     failures: int
     """How often the function has failed."""
+    previously_failed: Optional[datetime]
+    """When the step had failed, if a retry of the job has reopened it."""
+    in_backoff: bool
+    """Set if the function has failed, and the job's latest attempt started during its backoff.
+    The worker must then treat the step as pending, without executing or recording it.
+    """
     result: Any
     """The function's result, the signal's payload, or the child job's result. A string, bytes or
     any JSON value.
@@ -2635,6 +2646,10 @@ class JobStep:
                 "child": wire.get("child"),
                 "error_type": wire.get("error_type"),
                 "failures": wire["failures"],
+                "previously_failed": None
+                if wire.get("previously_failed") is None
+                else parse_timestamp(wire["previously_failed"]),
+                "in_backoff": wire["in_backoff"],
                 "result": decode_field(wire, "result"),
             },
         )

@@ -220,6 +220,7 @@ class Connection {
 
   #read(data: Buffer): void {
     if (!this.#exchange) return this.close();
+    this.#exchange.request.attempt.isResponding = true;
     const response = (this.#response ??= new ResponseParser());
     try {
       if (response.read(data)) this.#complete(response);

@@ -177,8 +177,10 @@ class Listener:
             except Exception as error:
                 if self.closed.is_set():
                     return
+                # A plain `BoomerangError` is a proxy's response, or a failure of the node.
                 if not isinstance(error, BoomerangError) or (
-                    not isinstance(error, RETRYABLE)
+                    type(error) is not BoomerangError
+                    and not isinstance(error, RETRYABLE)
                     and self._client._nodes.is_confirmed(error, rejected_by)
                 ):
                     self._inbox.put([error])
