@@ -98,8 +98,9 @@ func (a *App) Run(ctx context.Context, config WorkerConfig) error {
 // idempotent, and deletes no schedule.
 func (a *App) PutSchedules(ctx context.Context) error {
 	for _, name := range slices.Sorted(maps.Keys(a.schedules)) {
-		// A schedule that has ended is too late.
-		if err := a.schedules[name](ctx); err != nil && !errors.Is(err, ErrTooLate) {
+		if err := a.schedules[name](ctx); errors.Is(err, ErrTooLate) {
+			a.Client.config.Logger.WarnContext(ctx, "schedule has no due time left", "name", name)
+		} else if err != nil {
 			return fmt.Errorf("schedule %q: %w", name, err)
 		}
 	}

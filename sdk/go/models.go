@@ -1276,6 +1276,9 @@ type JobStep struct {
 	// Set if the function has failed, and the job's latest attempt started during its backoff. The
 	// worker must then treat the step as pending, without executing or recording it.
 	InBackoff bool `json:"in_backoff"`
+	// Orders the outcomes as workers could first see them. A replay that returns them to concurrent
+	// branches in this order takes the same path. 0 while the step is pending.
+	Sequence int64 `json:"sequence"`
 	// The function's result, the signal's payload, or the child job's result.
 	Result Value `json:"result,omitzero"`
 }

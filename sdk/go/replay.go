@@ -290,11 +290,11 @@ func (s *stepState) followsUnseenFailure(steps []*JobStep) bool {
 		return false
 	}
 	first, last := slices.MinFunc(s.unseenFailures, compareEnds), slices.MaxFunc(steps, compareEnds)
-	return first.Ended.Before(last.Ended) && !isHandlerGoroutine()
+	return first.Sequence < last.Sequence && !isHandlerGoroutine()
 }
 
 func compareEnds(a, b *JobStep) int {
-	return cmp.Or(a.Ended.Compare(b.Ended), cmp.Compare(a.Name, b.Name))
+	return cmp.Or(cmp.Compare(a.Sequence, b.Sequence), cmp.Compare(a.Name, b.Name))
 }
 
 func (s *stepState) noteRecovered(steps []*JobStep) {

@@ -451,6 +451,9 @@ impl Host {
         if !self.settings.accept_data_loss || self.settings.is_clustered() {
             return Ok(());
         }
+        tracing::warn!(
+            "accounting for lost writes; remove --accept-data-loss before the next start"
+        );
         let raise = async {
             bootstrap::wait_until_ready(&core.groups, true).await?;
             let initial_shards = self.settings.shards;

@@ -160,6 +160,7 @@ impl Shard<'_, '_> {
     pub(crate) fn raise_fence(&mut self, command: RaiseFence) -> Result<Reply, StoreError> {
         let RaiseFence { now_ms, initial_shards } = command;
         if self.group == GroupId::SYSTEM {
+            self.meta.rollback_ms = self.meta.rollback_ms.max(now_ms);
             self.skip_owner_numbers()?;
             self.skip_feed_versions()?;
         } else {

@@ -557,7 +557,10 @@ def test_stored_set_has_the_same_order_in_every_process(dev: DevNode, queue: str
 
     async def handler(ctx: AsyncContext, _: None) -> list[list[str]]:
         users = await ctx.step("declared", load)
-        return [list(users), list(await ctx.step("passed on", lambda: users))]
+        return [
+            list({"new"} ^ users - {"old"})[1:],
+            list(await ctx.step("passed on", lambda: users)),
+        ]
 
     job, _ = after_first_attempt(dev, queue, handler)
     assert job.last_attempt and job.last_attempt.result == [names, names]

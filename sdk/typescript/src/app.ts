@@ -319,11 +319,12 @@ export class App {
   /** Creates or replaces the declared schedules that have not ended. It deletes none. */
   async putSchedules(call: CallOptions = {}): Promise<void> {
     checkCall(call);
-    for (const put of this.#schedules.values()) {
+    for (const [name, put] of this.#schedules) {
       try {
         await put(call);
       } catch (error) {
         if (!(error instanceof TooLate)) throw error;
+        console.warn(`schedule "${name}" has no due time left`);
       }
     }
   }

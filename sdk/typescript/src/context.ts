@@ -10,8 +10,8 @@
 //   after the job was suspended, it wakes the job and raises its `linger`: how long later attempts
 //   stay idle before they suspend.
 //
-// Concurrent calls settle in the order in which their steps have ended, so that a replay takes the
-// path of the first attempt.
+// Concurrent calls settle in the order in which their outcomes were first seen, so that a replay
+// takes the path of the first attempt.
 import { utf8Length } from "./bytes.js";
 import { type Codec, CodecError, applyCodec, applyCodecToAll } from "./codec.js";
 import {
@@ -305,8 +305,8 @@ class StepPromise<T> extends Promise<T> {
   }
 }
 
-/** When a call has ended: the time of its last step, and that step's position among all steps. */
-type EndOrder = readonly [endedMs: number, position: number];
+/** When a call has ended: the sequence of its last step, and that step's position. */
+type EndOrder = readonly [sequence: number, position: number];
 
 /** A call that has its outcome. `settle` is absent while the outcome is being decoded. */
 interface EndedCall {
@@ -316,11 +316,11 @@ interface EndedCall {
 
 /** Keeps `calls` sorted. */
 function insertInOrder(calls: EndedCall[], call: EndedCall): void {
-  const [endedMs, position] = call.order;
+  const [sequence, position] = call.order;
   let index = calls.length;
   for (; index > 0; index -= 1) {
-    const [otherMs, otherPosition] = calls[index - 1]!.order;
-    if ((otherMs - endedMs || otherPosition - position) <= 0) break;
+    const [otherSequence, otherPosition] = calls[index - 1]!.order;
+    if ((otherSequence - sequence || otherPosition - position) <= 0) break;
   }
   calls.splice(index, 0, call);
 }
@@ -634,19 +634,19 @@ export class Attempt implements JobContext {
    * Whether a sleep, wait or child was pending when another branch's step failed. The handler saw
    * that failure first, and may have told this branch to stop.
    */
-  #endsAfterDeferredFailure(ids: StepId[], [endedMs]: EndOrder): boolean {
+  #endsAfterDeferredFailure(ids: StepId[], [sequence]: EndOrder): boolean {
     const first = this.#deferredFailures[0];
-    return first !== undefined && ids[0]?.kind !== "run" && first.order[0] < endedMs;
+    return first !== undefined && ids[0]?.kind !== "run" && first.order[0] < sequence;
   }
 
   #endOrder(ids: StepId[]): EndOrder {
-    let endedMs = 0;
+    let sequence = 0;
     let position = 0;
     for (const key of ids.map(keyOf)) {
-      endedMs = Math.max(endedMs, this.#stored.get(key)?.ended?.getTime() ?? 0);
+      sequence = Math.max(sequence, this.#stored.get(key)?.sequence ?? 0);
       position = Math.max(position, this.#positions.get(key) ?? 0);
     }
-    return [endedMs, position];
+    return [sequence, position];
   }
 
   #remember(step: JobStep): void {

@@ -1900,6 +1900,11 @@ export interface JobStep {
    */
   inBackoff: boolean;
   /**
+   * Orders the outcomes as workers could first see them. A replay that returns them to
+   * concurrent branches in this order takes the same path. 0 while the step is pending.
+   */
+  sequence: number;
+  /**
    * The function's result, the signal's payload, or the child job's result. A string, bytes or
    * any JSON value.
    */

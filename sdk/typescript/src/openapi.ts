@@ -4478,6 +4478,12 @@ export interface components {
              *     worker must then treat the step as pending, without executing or recording it.
              */
             in_backoff: boolean;
+            /**
+             * Format: int64
+             * @description Orders the outcomes as workers could first see them. A replay that returns them to
+             *     concurrent branches in this order takes the same path. 0 while the step is pending.
+             */
+            sequence: number;
             /** @description The function's result, the signal's payload, or the child job's result. */
             result?: unknown;
             /** @description The result in base64, if it is neither JSON nor text. */

@@ -391,6 +391,7 @@ export function parseJobStep(wire: Wire["JobStep"]): models.JobStep {
     previouslyFailed:
       wire.previously_failed == null ? undefined : parseTime(wire.previously_failed),
     inBackoff: wire.in_backoff,
+    sequence: wire.sequence,
     result: binaryOr(wire.result_base64, wire.result),
   };
 }

@@ -209,6 +209,20 @@ test("a retry does not reuse the call of an error path", async (t) => {
   await assert.rejects(job.result(), /give this call a new name/);
 });
 
+test("a sleep that ends during a step of another branch stays behind that step", async (t) => {
+  const orders: string[][] = [];
+  const job = await setUp(t).run(async ({ step, sleep, snooze }) => {
+    const order: string[] = [];
+    await Promise.all([
+      sleep("20ms").then(() => order.push("sleep")),
+      step("slow", () => delay(200)).then(() => order.push("step")),
+    ]);
+    if (orders.push(order) === 1) snooze("0s");
+  });
+  await job.result();
+  assert.deepEqual(orders, Array(2).fill(["step", "sleep"]));
+});
+
 test("a replay sees outcomes in their first order, even if decoding takes time", async (t) => {
   const decode = async (value: unknown) => (value === "slow" && (await delay(20)), value);
   const orders: number[][] = [];

@@ -205,6 +205,8 @@ pub struct JobStepRow {
     pub failed_claim: u32,
     /// The time of the first failure that a retry of the job has reopened, or 0.
     pub previously_failed_ms: InstantMs,
+    /// When a worker could first see the outcome; see [`Self::sequence`].
+    pub sequence: u64,
     /// The task that starts the child of a pending call, and waits for it.
     pub task: Option<ItemId>,
     pub child: Option<ItemId>,
@@ -213,6 +215,13 @@ pub struct JobStepRow {
 impl JobStepRow {
     /// Approximate size of a step without its name, result and error.
     pub const OVERHEAD_BYTES: usize = 192;
+
+    /// Orders outcomes as the handler has first seen them: by the claim, and then by the request
+    /// that returned them. `request` is 0 for those that the claim itself returns.
+    pub fn sequence(claim: u32, request: u32) -> u64 {
+        const REQUEST_BITS: u32 = 24;
+        u64::from(claim) << REQUEST_BITS | u64::from(request.min((1 << REQUEST_BITS) - 1))
+    }
 
     pub fn pending(kind: JobStepKind, name: String, occurrence: u32, now_ms: InstantMs) -> Self {
         Self {
@@ -230,6 +239,7 @@ impl JobStepRow {
             failures: 0,
             failed_claim: 0,
             previously_failed_ms: 0,
+            sequence: 0,
             task: None,
             child: None,
         }

@@ -213,6 +213,11 @@ impl JobRow {
         self.steps.as_ref().is_some_and(|steps| steps.pending_calls().next().is_some())
     }
 
+    /// How often workers have claimed the job.
+    pub fn claim(&self) -> u32 {
+        self.last_attempt.as_ref().map_or(0, |attempt| attempt.claim)
+    }
+
     /// The attempt number that the job's retry policy sees, which excludes retries of steps.
     pub fn own_attempt(&self) -> u32 {
         self.attempt

@@ -7,7 +7,7 @@
 //! the bytes and DATA frames that are read from the socket, and [`TrackedBody`] subtracts those
 //! that a handler reads.
 //!
-//! It also notices a connection that sends many frames, but no requests. No budget counts those.
+//! It also notices a connection that sends many frames, but few requests. No budget counts those.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -36,8 +36,10 @@ const PREFACE_BYTES: usize = 24;
 /// The part of a frame header after its length and type.
 const HEADER_REST_BYTES: usize = 5;
 const DATA_FRAME: u8 = 0;
-/// A connection is noisy after this many frames without data since its last request.
+/// A connection is noisy while it has sent this many more frames without data than its requests
+/// account for.
 const QUIET_FRAMES_MAX: usize = 256;
+const FRAMES_PER_REQUEST: usize = 16;
 
 /// Finds the DATA frames in the input of an HTTP/2 connection.
 struct FrameCounter {
@@ -45,7 +47,7 @@ struct FrameCounter {
     skip: usize,
     /// The part of that header's length and type that has arrived.
     header: Vec<u8>,
-    /// The frames without data since the last request.
+    /// The frames without data that no request accounts for.
     other_frames: usize,
 }
 
@@ -122,11 +124,13 @@ impl Backlog {
     ) -> (Request<Body>, Arc<()>) {
         let mut backlog = shared.lock();
         let stream = backlog.streams.clone();
-        backlog.is_noisy.store(false, Ordering::Relaxed);
         if let Some(counter) = &mut backlog.counter {
-            counter.other_frames = 0;
+            // The cap lets a connection recover soon after a long stream's window updates.
+            let frames = counter.other_frames.min(2 * QUIET_FRAMES_MAX);
+            counter.other_frames = frames.saturating_sub(FRAMES_PER_REQUEST);
         }
         if request.version() != Version::HTTP_2 {
+            backlog.is_noisy.store(false, Ordering::Relaxed);
             backlog.counter = None;
             backlog.charge.resize(0);
             return (request.map(Body::new), stream);

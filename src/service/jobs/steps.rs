@@ -554,6 +554,7 @@ fn step_to_proto(row: JobStepRow) -> JobStep {
         failures: row.failures,
         previously_failed_ms: row.previously_failed_ms,
         in_backoff: false,
+        sequence: row.sequence,
         child: row.child.map(|id| id.to_string()).unwrap_or_default(),
     }
 }

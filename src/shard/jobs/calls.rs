@@ -107,7 +107,8 @@ impl Shard<'_, '_> {
         Ok(())
     }
 
-    /// Lets the next call for the same place submit its child. Returns whether the call had a place.
+    /// Lets the next call for the same place submit its child. Returns whether the call had a
+    /// place.
     fn leave_place(
         &mut self,
         id: ItemId,
@@ -168,14 +169,20 @@ impl Shard<'_, '_> {
         result: Result<Bytes, String>,
     ) -> Result<(), StoreError> {
         let now_ms = self.meta.now_ms;
+        let sequence = JobStepRow::sequence(job.claim() + 1, 0);
         let steps = job.steps.get_or_insert_default();
         self.leave_place(id, steps, number)?;
         let is_cancelled =
             steps.entries[number as usize].pending.is_some_and(|step| step.is_cancelled);
         let old = self.job_step(id, number)?;
         let old_bytes = old.bytes();
-        let mut row =
-            JobStepRow { state: JobStepState::Failed, ended_ms: now_ms, task: None, ..old };
+        let mut row = JobStepRow {
+            state: JobStepState::Failed,
+            ended_ms: now_ms,
+            sequence,
+            task: None,
+            ..old
+        };
         match result {
             Ok(output)
                 if !output.is_empty()
@@ -201,6 +208,7 @@ impl Shard<'_, '_> {
             wake(job, request, now_ms);
         }
         if job.state.has_ended() {
+            self.release_retried_job(id, job)?;
             self.start_failure_handler(id, job)?;
             self.notify_job_waiter(id, job)?;
         }

@@ -106,6 +106,7 @@ impl Shard<'_, '_> {
         self.index_job_tags(id, &old, -1);
         self.rows.delete(Key::job_input(self.group, id));
         job.is_follower = old.is_follower;
+        job.failure_handler_job = old.failure_handler_job;
         job.steps = old.steps;
         job.other_idempotency_keys = old.other_idempotency_keys;
         if let Some(key) = KeyKind::Idempotency.hash_key(&old.spec.idempotency_key) {

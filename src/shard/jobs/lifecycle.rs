@@ -289,13 +289,17 @@ impl Shard<'_, '_> {
         self.store_new_job(id, &mut job, input)
     }
 
-    /// If `ended` is a failure handler, lets the retry that has waited for it start.
+    /// If `ended` is a failure handler whose children have ended too, lets the retry that has
+    /// waited for it start.
     pub(super) fn release_retried_job(
         &mut self,
         ended_id: ItemId,
         ended: &JobRow,
     ) -> Result<(), StoreError> {
         let Some(FailedJob { id, .. }) = ended.spec.failure_of.as_deref() else { return Ok(()) };
+        if ended.has_pending_calls() {
+            return Ok(());
+        }
         let is_waiting =
             |job: &JobRow| job.is_follower && job.failure_handler_job == Some(ended_id);
         let Some(mut job) = self.job(*id)?.filter(is_waiting) else { return Ok(()) };
@@ -514,7 +518,8 @@ impl Shard<'_, '_> {
             && let Some(mut handler_job) = self.job(handler_id)?
         {
             self.stop_job(handler_id, &mut handler_job, None)?;
-            running_handler = handler_job.cancelling.then_some(handler_id);
+            let is_stopping = handler_job.cancelling || handler_job.has_pending_calls();
+            running_handler = is_stopping.then_some(handler_id);
         }
         self.acquire_job_key(id, job)?;
         self.unindex_job(id, job)?;

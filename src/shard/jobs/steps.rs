@@ -464,7 +464,8 @@ impl Shard<'_, '_> {
         let now_ms = self.meta.now_ms;
         let stored = step.find_in(steps);
         let mut row = JobStepRow::pending(step.kind(), step.name, step.occurrence, now_ms);
-        let claim = job.last_attempt.as_ref().map_or(0, |attempt| attempt.claim);
+        let claim = job.claim();
+        let sequence = JobStepRow::sequence(claim, steps.requests);
         let mut old_bytes = 0;
         if let Some(number) = stored {
             let mut old = self.job_step(id, number)?;
@@ -482,7 +483,9 @@ impl Shard<'_, '_> {
                 // By recording a failed step again, the worker reports that the handler has not
                 // survived the failure: only its other branches have continued.
                 entry.failure = entry.failure.map(|_| FailureStage::Seen);
-                if self.time_out(&mut old) {
+                // The worker may see a signal or a child's end before its next claim.
+                if self.time_out(&mut old) || old.sequence > sequence {
+                    old.sequence = sequence;
                     self.put_job_step(id, steps, (number, old_bytes), &old);
                 } else if let Some(pending) = &mut steps.entries[number as usize].pending {
                     pending.request = steps.requests;
@@ -544,6 +547,9 @@ impl Shard<'_, '_> {
                 row.task = Some(self.start_call(id, job, steps, number, *call)?);
             }
         }
+        if row.state != JobStepState::Pending {
+            row.sequence = sequence;
+        }
         self.put_job_step(id, steps, (number, old_bytes), &row);
         if let Some(pending) = &mut steps.entries[number as usize].pending {
             pending.place = place;
@@ -598,6 +604,7 @@ impl Shard<'_, '_> {
             return Ok(JobReply::Rejected(rejection));
         }
         self.change_steps(id, &mut job, |shard, job| {
+            let sequence = JobStepRow::sequence(job.claim() + 1, 0);
             let steps = job.steps.get_or_insert_default();
             let mut row = match pending_number {
                 Some(number) => shard.job_step(id, number)?,
@@ -607,6 +614,7 @@ impl Shard<'_, '_> {
             let number = pending_number.unwrap_or_else(|| Self::add_step(steps, &row));
             row.state = JobStepState::Succeeded;
             row.ended_ms = now_ms;
+            row.sequence = sequence;
             row.result = payload;
             steps.signals += u32::from(pending_number.is_none());
             steps.signal_bytes += row.bytes() - old_bytes;

@@ -368,11 +368,12 @@ impl TestShard {
         for (id, job) in jobs.iter().filter(|(_, job)| !job.state.has_ended()) {
             let handler_job = before.get(id).and_then(|job| jobs.get(&job.failure_handler_job?));
             let is_handler_running = |handler: &JobRow| {
-                handler.running().is_some()
+                (handler.running().is_some() || handler.has_pending_calls())
                     && handler.spec.failure_of.as_ref().is_some_and(|failed| failed.id == *id)
             };
             let running_handler = job.failure_handler_job.map(|id| &jobs[&id]);
             assert!(running_handler.is_none_or(|handler| is_handler_running(handler)));
+            assert!(running_handler.is_none() || job.is_follower);
             if job.is_in_lane() && jobs.values().any(is_handler_running) {
                 return Err(format!("the retry of {id} may overtake its failure handler"));
             }

@@ -253,9 +253,11 @@ impl Driver<'_, '_, '_> {
         self.delete(Key::run_output, 0);
         self.record(from.map(StepRef::from), "retried", "", Some(caller));
         self.take_key()?;
-        match self.run.due_ms > self.now_ms {
-            true => self.run.phase = Phase::Scheduled,
-            false => self.activate()?,
+        if self.run.due_ms > self.now_ms {
+            self.set_expiry(None);
+            self.run.phase = Phase::Scheduled;
+        } else {
+            self.activate()?;
         }
         Ok(None)
     }

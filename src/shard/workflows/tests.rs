@@ -120,7 +120,13 @@ impl TestShard {
     }
 
     fn control(&mut self, id: ItemId, action: RunAction) -> RunReply {
-        self.request(RunRequest::Control(id, "me".parse().unwrap(), action))
+        let reply = self.request(RunRequest::Control(id, "me".parse().unwrap(), action));
+        if reply == RunReply::Done {
+            let Progress { phase, expiry_ms, .. } = self.run(id);
+            let is_live = matches!(phase, Phase::Scheduled | Phase::Queued | Phase::Running);
+            assert!(!is_live || expiry_ms.is_none(), "a live run must not expire");
+        }
+        reply
     }
 
     /// Builds the `Start` and `Load` requests for a new run.

@@ -226,7 +226,7 @@ async fn accepting_a_rollback_fences_off_tokens_and_backups() {
     let complete = format!("jobs/{}/complete", job["id"].as_str().unwrap());
     let (_, response) = post(&node, &complete, json!({"token": lost_token})).await;
     assert_eq!(response["code"], "stale_lease");
-    eventually("the origin changes", || (origin(&node) != old_origin).then_some(()));
+    assert_ne!(origin(&node), old_origin);
 }
 
 /// The log loses everything after the corrupt record, including the rows that a compaction has

@@ -662,6 +662,9 @@ pub struct JobStep {
     /// Set if the function has failed, and the job's latest attempt started during its backoff. The
     /// worker must then treat the step as pending, without executing or recording it.
     pub in_backoff: bool,
+    /// Orders the outcomes as workers could first see them. A replay that returns them to
+    /// concurrent branches in this order takes the same path. 0 while the step is pending.
+    pub sequence: u64,
     /// The function's result, the signal's payload, or the child job's result.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<Value>)]
@@ -687,6 +690,7 @@ impl JobStep {
             failures: message.failures,
             previously_failed: Instant::unless_zero(message.previously_failed_ms),
             in_backoff: message.in_backoff,
+            sequence: message.sequence,
             result: Default::default(),
             result_base64: Default::default(),
         }

@@ -7165,6 +7165,10 @@ pub struct JobStep {
     /// worker must then treat the step as pending, without executing or recording it.
     #[prost(bool, tag = "14")]
     pub in_backoff: bool,
+    /// Orders the outcomes as workers could first see them. A replay that returns them to concurrent
+    /// branches in this order takes the same path. 0 while the step is pending.
+    #[prost(uint64, tag = "15")]
+    pub sequence: u64,
 }
 /// Nested message and enum types in `JobStep`.
 pub mod job_step {

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 import logging
-from contextlib import suppress
+from contextlib import contextmanager
 from functools import partial
 from typing import (
     TYPE_CHECKING,
@@ -12,6 +12,7 @@ from typing import (
     Awaitable,
     Callable,
     Collection,
+    Iterator,
     Mapping,
     Optional,
     Protocol,
@@ -77,6 +78,14 @@ class _DecoratorFor(Protocol[P]):
 
     @overload
     def __call__(self, handler: Callable[[Context, P], R], /) -> JobDefinition[P, R]: ...
+
+
+@contextmanager
+def _unless_ended(schedule: str) -> Iterator[None]:
+    try:
+        yield
+    except TooLate:
+        logging.getLogger("boomerang_sdk").warning("schedule %r has no due time left", schedule)
 
 
 class App:
@@ -240,12 +249,12 @@ class App:
     def put_schedules(self) -> None:
         """Creates or replaces the declared schedules that have not ended. Never deletes one."""
         for name, (job, payload, options) in self._schedules.items():
-            with suppress(TooLate):
+            with _unless_ended(name):
                 job.put_schedule(name, payload, **options)
 
     async def put_schedules_async(self) -> None:
         for name, (job, payload, options) in self._schedules.items():
-            with suppress(TooLate):
+            with _unless_ended(name):
                 await job.put_schedule_async(name, payload, **options)
 
     def worker(self, **options: Unpack[WorkerOptions]) -> Worker:

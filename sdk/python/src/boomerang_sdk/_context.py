@@ -200,7 +200,7 @@ class Context(Steps):
         self._unawaited: set[tuple[str, str, int]] = set()
         self._turns = Turns()
         # The `_end_order` of each branch that has a failure to raise once the others are idle.
-        self._deferred_failures: list[tuple[str, int]] = []
+        self._deferred_failures: list[tuple[int, int]] = []
         # The steps that a retry of the job has reopened, and that have succeeded since.
         self._recovered: list[_Step] = []
         # Increases whenever a branch makes progress.
@@ -392,13 +392,13 @@ class Context(Steps):
             raise StepFailed(stored) from error
         return self._in_turn([stored], partial(self._result_of, stored, result))
 
-    def _end_order(self, stored: list[_Step]) -> tuple[str, int]:
-        """When the last of the steps has ended, and its position among all steps."""
-        ends = ((step["ended"], self._positions[_identity(step)]) for step in stored)
-        return max(ends, default=("", 0))
+    def _end_order(self, stored: list[_Step]) -> tuple[int, int]:
+        """When the last of the steps was first seen to end, and its position among all steps."""
+        ends = ((step["sequence"], self._positions[_identity(step)]) for step in stored)
+        return max(ends, default=(0, 0))
 
     def _in_turn(self, stored: list[_Step], read: Callable[[], R]) -> R:
-        """Returns the outcomes of concurrent branches in the order in which their steps ended."""
+        """Returns the outcomes of concurrent branches in the order in which they were first seen."""
         self._recovered.extend(
             step for step in stored if "previously_failed" in step and step["state"] == "succeeded"
         )
@@ -708,13 +708,13 @@ class Context(Steps):
                     self._progress_count += 1
         return stored
 
-    def _follows_unseen_failure(self, order: tuple[str, int]) -> bool:
+    def _follows_unseen_failure(self, order: tuple[int, int]) -> bool:
         """Whether a sleep, wait or child was pending when another branch's step failed.
 
         The handler saw that failure first, and may have cancelled this branch.
         """
         with self._state.lock:
-            ends = [self._stored[identity]["ended"] for identity in self._unseen_failures]
+            ends = [self._stored[identity]["sequence"] for identity in self._unseen_failures]
         is_later = any(ended < order[0] for ended in ends)
         return is_later and Runtime.current_task() != self._handler_task
 

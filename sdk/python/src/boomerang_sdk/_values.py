@@ -131,6 +131,24 @@ class _Sorted:
     def __iter__(self) -> Iterator[Any]:
         return iter(sorted(super().__iter__(), key=repr))  # type: ignore[misc]
 
+    def __repr__(self) -> str:
+        return repr(type_of(self)(self))
+
+
+def _keep_sorted(method: str) -> None:
+    def call(self: Any, *others: Any) -> Any:
+        result = getattr(type_of(self), method)(self, *others)
+        return result if result is NotImplemented else type(self)(result)
+
+    setattr(_Sorted, method, call)
+
+
+for _operator in ("and", "or", "sub", "xor"):
+    _keep_sorted(f"__{_operator}__")
+    _keep_sorted(f"__r{_operator}__")
+for _method in ("copy", "difference", "intersection", "symmetric_difference", "union"):
+    _keep_sorted(_method)
+
 
 class SortedSet(_Sorted, set[Any]):
     pass

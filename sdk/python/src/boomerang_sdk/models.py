@@ -2625,6 +2625,10 @@ class JobStep:
     """Set if the function has failed, and the job's latest attempt started during its backoff.
     The worker must then treat the step as pending, without executing or recording it.
     """
+    sequence: int
+    """Orders the outcomes as workers could first see them. A replay that returns them to
+    concurrent branches in this order takes the same path. 0 while the step is pending.
+    """
     result: Any
     """The function's result, the signal's payload, or the child job's result. A string, bytes or
     any JSON value.
@@ -2650,6 +2654,7 @@ class JobStep:
                 if wire.get("previously_failed") is None
                 else parse_timestamp(wire["previously_failed"]),
                 "in_backoff": wire["in_backoff"],
+                "sequence": wire["sequence"],
                 "result": decode_field(wire, "result"),
             },
         )

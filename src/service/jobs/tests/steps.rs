@@ -506,6 +506,24 @@ async fn backoff_of_one_step_delays_no_other() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn outcomes_are_ordered_as_the_worker_has_seen_them() {
+    let (fixture, lease) = start_with_lease(named("a")).await;
+    fixture.record(&lease, [sleep_for(1_000), wait(1, None), wait(2, None)]).await.unwrap();
+    for _ in 0..2 {
+        fixture.signal(id(&lease), "1", "").await.unwrap();
+    }
+    sleep(2 * SECOND).await;
+    fixture.record_one(&lease, wait(2, None)).await;
+    fixture.suspend(&lease, [run("slow", "1")]).await;
+    let lease = fixture.claim_one().await;
+    fixture.record_one(&lease, sleep_for(1_000)).await;
+
+    let mut steps = Vec::from_iter(fixture.steps_of(id(&lease)).await.into_iter().enumerate());
+    steps.sort_by_key(|(_, step)| step.sequence);
+    assert_eq!(Vec::from_iter(steps.iter().map(|(position, _)| *position)), [2, 3, 1, 0]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn key_is_not_shared_between_handlers() {
     let fixture = start(settings()).await;
     let job = |handler: &str, on_conflict: OnConflict| NewJob {

@@ -206,7 +206,14 @@ impl TestShard {
         let after = self.step_rows();
         for (key, row) in &before {
             if matches!(row.state, JobStepState::Succeeded | JobStepState::TimedOut) {
-                assert_eq!(after.get(key), Some(row), "a step that has ended should not change");
+                let JobStepRow { sequence, .. } = after[key];
+                let next_claim = || JobStepRow::sequence(self.jobs()[&key.0].claim() + 1, 0);
+                assert!(
+                    sequence == row.sequence || row.sequence == next_claim(),
+                    "an outcome that a worker has seen should keep its place"
+                );
+                let expected = JobStepRow { sequence, ..row.clone() };
+                assert_eq!(after[key], expected, "a step that has ended should not change");
             }
         }
         let is_signal = |row: &&JobStepRow| {
@@ -244,6 +251,8 @@ impl TestShard {
                         || entry.failure.is_some() == (row.state == JobStepState::Failed)
                 );
                 assert_eq!(row.task.is_some(), steps.pending_calls().any(|call| call == number));
+                assert_eq!(row.sequence == 0, row.state == JobStepState::Pending);
+                assert!(row.sequence <= JobStepRow::sequence(job.claim() + 1, 0));
                 calls.extend(row.task.map(|task| (task, (id, number))));
                 bytes += row.bytes();
             }

@@ -142,17 +142,16 @@ fn label_index_follows_replace_and_prune() {
 }
 
 #[test]
-fn retried_run_keeps_a_future_due_time_and_its_follower_waits() {
+fn retried_run_keeps_a_future_due_time_and_can_be_replaced() {
     let mut shard = TestShard::default();
     let (id, _) = shard.start_replacing("1", Due::In(DELAY_MS));
     shard.control(id, cancel());
     assert_eq!(shard.control(id, retry_from(None)), RunReply::Done);
-    let (follower, _) = shard.start_replacing("2", Due::default());
     assert!(shard.run_until_idle(&[]).is_empty());
     assert_eq!(shard.client_state(id), State::Scheduled);
-    shard.now_ms += DELAY_MS;
-    assert_eq!(shard.run_until_idle(&[]), ["a", "a"]);
-    shard.assert_pruned_after_retention(&[id, follower]);
+    assert_eq!(shard.start_replacing("2", Due::default()).0, id);
+    assert_eq!(shard.run_until_idle(&[]), ["a"]);
+    shard.assert_pruned_after_retention(&[id]);
 }
 
 #[test]
