@@ -276,11 +276,25 @@ func TestPrefetchedJobBehindSlowOneIsReleasedAndLosesNoAttempt(t *testing.T) {
 
 func TestStoppingWorkerStartsNoPrefetchedJob(t *testing.T) {
 	client := newClient(t, Config{})
-	release := make(chan struct{})
-	ids, stop := startPrefetching(t, client, release)
-	time.AfterFunc(300*time.Millisecond, func() { close(release) })
+	var started atomic.Int64
+	stoppedAfter := make(chan int64, 1)
+	handler := func(_ context.Context, _ *Job, lease *Lease) (any, error) {
+		count := started.Add(1)
+		worker := lease.worker
+		worker.mu.Lock()
+		mustStop := len(worker.prefetched.waiting) > 0 && !worker.stopping
+		worker.mu.Unlock()
+		if mustStop {
+			worker.Stop(testTimeout)
+			stoppedAfter <- count
+		}
+		return nil, nil
+	}
+	ids, stop := startWorker(t, client, WorkerConfig{Prefetch: 8}, handler, make([]NewJob, 41)...)
+	count := <-stoppedAfter
 	check(stop())
-	job := must(client.GetJob(t.Context(), ids[21]))
+	job := must(client.GetJob(t.Context(), ids[count]))
 	counts := must(client.GetQueue(t.Context(), job.Queue)).Counts
-	equal(t, []int64{int64(job.Attempt), counts.Succeeded, counts.Running}, []int64{1, 21, 0})
+	got := []int64{int64(job.Attempt), started.Load(), counts.Succeeded, counts.Running}
+	equal(t, got, []int64{1, count, count, 0})
 }

@@ -57,7 +57,7 @@ async fn creating_a_schedule_after_its_end_is_too_late() {
         schedule(&Timetable { at_ms: vec![end_ms], ..Timetable::default() }),
         Task {
             repeat_interval_ms: 1_000,
-            recurrence: Some(recurrence.into()),
+            recurrence: Some(recurrence),
             timetable: None,
             ..schedule(&each_second())
         },

@@ -401,7 +401,7 @@ class AsyncContext(AsyncSteps):
         return max(ends, default=(0, 0))
 
     async def _in_turn(self, stored: list[_Step], read: Callable[[], Awaitable[R]]) -> R:
-        """Returns the outcomes of concurrent branches in the order in which they were first seen."""
+        """Returns the outcomes of concurrent branches in the order that they first had."""
         self._recovered.extend(
             step for step in stored if "previously_failed" in step and step["state"] == "succeeded"
         )
