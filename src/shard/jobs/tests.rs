@@ -372,7 +372,7 @@ impl TestShard {
                     && handler.spec.failure_of.as_ref().is_some_and(|failed| failed.id == *id)
             };
             let running_handler = job.failure_handler_job.map(|id| &jobs[&id]);
-            assert!(running_handler.is_none_or(|handler| is_handler_running(handler)));
+            assert!(running_handler.is_none_or(is_handler_running));
             assert!(running_handler.is_none() || job.is_follower);
             if job.is_in_lane() && jobs.values().any(is_handler_running) {
                 return Err(format!("the retry of {id} may overtake its failure handler"));
