@@ -49,7 +49,7 @@ impl Shard<'_, '_> {
         let copy = if policy.for_dead_letter_copy().is_none() {
             CopyState::None
         } else if ends_task || self.usage(namespace)?.pending_copies < PENDING_COPIES_MAX {
-            CopyState::InProgress(self.copy_id(id, cursor.occurrence, dead_letter_id))
+            CopyState::InProgress(self.copy_id(id, cursor.occurrence, dead_letter_id)?)
         } else {
             let text = format!("not sent: {PENDING_COPIES_MAX} earlier copies are undelivered");
             CopyState::Failed(Failure::new(FailureClass::CircuitOpen, text))
@@ -95,7 +95,7 @@ impl Shard<'_, '_> {
         let mut copy_payload = Payload::Inline(Bytes::new());
         if policy.for_dead_letter_copy().is_some() {
             // A job can fail again within the same millisecond, but not with the same number.
-            let copy_id = self.copy_id(id, job.number, dead_letter_id);
+            let copy_id = self.copy_id(id, job.number, dead_letter_id)?;
             let JobInputRow(input) = self.rows.require(&Key::job_input(self.group, id))?;
             self.entry_size.count(job.owner.namespace, input.len());
             copy = CopyState::InProgress(copy_id);
@@ -147,9 +147,22 @@ impl Shard<'_, '_> {
 
     /// The request carries no ID for the task that delivers the copy. This one is derived from
     /// replicated state, so that every replica chooses the same.
-    fn copy_id(&self, id: ItemId, occurrence: u64, dead_letter_id: DeadLetterId) -> ItemId {
-        let random = deterministic_random(id, occurrence, dead_letter_id.died_ms);
-        ItemId::new(self.meta.now_ms, id.slot(), random)
+    fn copy_id(
+        &self,
+        id: ItemId,
+        occurrence: u64,
+        dead_letter_id: DeadLetterId,
+    ) -> Result<ItemId, StoreError> {
+        let mut random = deterministic_random(id, occurrence, dead_letter_id.died_ms);
+        // A client can choose queue names whose jobs derive the same ID. Each turn passes a task
+        // that was created in this millisecond.
+        loop {
+            let copy_id = ItemId::new(self.meta.now_ms, id.slot(), random);
+            if self.task(copy_id)?.is_none() {
+                return Ok(copy_id);
+            }
+            random = random.wrapping_add(1);
+        }
     }
 
     /// Stores a dead letter, and the task that delivers its copy if it has a pending one.

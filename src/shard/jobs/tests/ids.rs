@@ -46,3 +46,25 @@ fn id_of_imported_job_is_skipped() {
     target.request(0, submit());
     assert_eq!(target.jobs().len(), 2);
 }
+
+#[test]
+fn copy_of_a_dead_letter_skips_an_id_that_is_in_use() {
+    let tasks_after_expiry = |existing: &[(Key, Vec<u8>)]| {
+        let dead_letter = Some("http://dead/".to_owned());
+        let spec = JobSpec { expires_after_ms: 10, dead_letter, ..JobSpec::default() };
+        let mut shard = TestShard::default();
+        shard.request(1, submission(NewJob { spec, ..NewJob::default() }, 0));
+        let id = *shard.jobs().keys().next().unwrap();
+        shard.rows.0.extend(existing.iter().cloned());
+        let requests = vec![Request::Job(Box::new(JobRequest::Deadline(id)))];
+        let batch = Batch { now_ms: 1_000_000, requests, ..Batch::default() };
+        let mut overlay = Overlay::new(&shard.rows);
+        crate::apply(GroupId(1), &mut overlay, &mut shard.meta, batch).unwrap();
+        let writes = overlay.into_writes();
+        shard.rows.store(writes);
+        let is_task =
+            |key: &Key| matches!(StateKey::parse(key.as_ref()), Some((_, StateKey::Task(_))));
+        Vec::from_iter(shard.rows.0.into_iter().filter(|(key, _)| is_task(key)))
+    };
+    assert_eq!(tasks_after_expiry(&tasks_after_expiry(&[])).len(), 2);
+}
