@@ -132,7 +132,7 @@ pub struct Socket<S = TcpStream> {
     stream: S,
     permit: SocketPermit,
     access: Option<RevocableAccess>,
-    /// The namespace's, because a receiver can send any amount that nobody has asked for.
+    /// Shared by the namespace's sockets, because a receiver can send unlimited unsolicited data.
     turns: ReadTurns,
 }
 

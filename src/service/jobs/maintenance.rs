@@ -184,7 +184,7 @@ async fn handle_deadlines_in_range(
                 Err(problem) if problem.code != Code::Overloaded => return Err(problem),
                 // The deadline may remain: a cleanup takes several requests, a lease from an
                 // earlier leader gets a grace period for clock skew, and an entry may be full.
-                // Check it on the next tick, and go on, because the later jobs may be another
+                // Check it on the next tick, and continue, because the later jobs may be another
                 // namespace's.
                 _ => next_ms = next_ms.min(at_ms),
             }

@@ -4,7 +4,7 @@
 //! ordinary steps, in reverse topological order. They have no edges: once the ordinary steps have
 //! ended, [`Progress::compensation`] visits them one at a time.
 //!
-//! A job or child run can go on executing after its step was cancelled or timed out. If anything
+//! A job or child run can keep executing after its step was cancelled or timed out. If anything
 //! may follow the run's steps, such a step is *stopping*: it has ended, but keeps its task until
 //! that task reports the end of the job or child run. While a step is stopping, neither a
 //! compensation nor `finally` starts, and the run does not end.
