@@ -58,7 +58,7 @@ pub struct Work {
     action: Action,
     /// The payload of a callback or job, or the input of a sub-workflow.
     payload: Option<Template>,
-    output: Option<Box<Schema>>,
+    pub(crate) output: Option<Box<Schema>>,
 }
 
 /// What a step does, such as calling a receiver or sleeping. Stored by position: add variants only

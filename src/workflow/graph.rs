@@ -128,6 +128,11 @@ pub struct Concurrency {
 }
 
 impl Head {
+    /// The number of nested schemas.
+    pub fn schemas(&self) -> usize {
+        self.input.nested()
+    }
+
     /// Parses a run's input and validates it against the schema. Empty input becomes `{}`.
     pub fn input(&self, bytes: &[u8]) -> Result<Json, Invalid> {
         let input = Json::value("input", if bytes.is_empty() { b"{}" } else { bytes })?;
@@ -215,6 +220,11 @@ pub struct Child {
 }
 
 impl Step {
+    /// The number of nested schemas.
+    pub fn schemas(&self) -> usize {
+        self.work.iter().filter_map(|work| work.output.as_deref()).map(Schema::nested).sum()
+    }
+
     /// If this step is a compensation, the ID of the step that it undoes.
     pub fn compensated_id(&self) -> Option<&str> {
         self.id.strip_suffix(COMPENSATION_SUFFIX)

@@ -133,6 +133,11 @@ pub(crate) struct Schema {
 type Bounds = [Option<Json>; 2];
 
 impl Schema {
+    /// The number of schemas within this one.
+    pub fn nested(&self) -> usize {
+        self.properties.values().chain(&self.items).map(|schema| 1 + schema.nested()).sum()
+    }
+
     pub fn read(reader: &Reader<'_>) -> Result<Self, Invalid> {
         let fields = reader.object(&KEYWORDS)?;
         let count = |reader: &Reader<'_>| reader.number(0..=u64::from(u32::MAX)).map(Json::number);

@@ -168,8 +168,9 @@ resources! {
         peer_calls: bytes(1, 20 * MIB),
 
         /// Polls that wait on several partitions (2 KiB per partition), and requests that wait on
-        /// another node (at most 6,144). Further polls and readers of job logs check at short
-        /// intervals instead of waiting. Other requests fail with `overloaded` after 5 seconds.
+        /// another node (at most 6,144). Further polls check one partition per 100 ms on average
+        /// instead of waiting, and readers of job logs check at short intervals. Other requests
+        /// fail with `overloaded` after 5 seconds.
         long_polls: bytes(1, 256 * MIB),
 
         /// Job log text that is being written. Further appends fail with `overloaded`.

@@ -227,9 +227,8 @@ async fn advance(migrator: &ClusterMigrator) -> Result<bool, RequestError> {
             // The source logs its changes from the start, so wait until the target accepts writes.
             let sender = sender(row.last_migration + 1, &slot_move);
             sender.send(slot_move.to, MigrationPhase::Probe).await?;
-            if record(MapPhase::Begin(slot_move.clone())).await? != Reply::Done {
-                return Err(RequestError::failed("a slot migration is already in progress"));
-            }
+            // If a cancellation or another coordinator came first, the next call reads that.
+            record(MapPhase::Begin(slot_move.clone())).await?;
         }
     }
     Ok(true)

@@ -68,6 +68,10 @@ pub struct FailedJob {
     pub id: ItemId,
     pub is_cancelled: bool,
     pub error: String,
+    /// The hash of the job's `key`.
+    pub key: Option<Hash>,
+    /// Whether the job was retried since. Its failure handler must then never run again.
+    pub is_retried: bool,
 }
 
 impl JobSpec {
@@ -157,8 +161,8 @@ pub struct JobRow {
     /// Whether the job's parent was retried while the job was `cancelling`. The worker may have
     /// stopped already, so the running attempt counts as released unless it succeeds.
     pub is_resumed: bool,
-    /// Whether the job waits for another to finish: the previous holder of its key, or after a
-    /// retry, its own failure handler. Such a job is `Waiting`, but is not in its lane.
+    /// Whether the job waits for the previous holder of its key, or for that job's
+    /// [cleanup](Self::cleanup_key). Such a job is `Waiting`, but is not in its lane.
     pub is_follower: bool,
     /// Hashes of the idempotency keys, other than the one in `spec`, whose requests replaced or
     /// returned this job because of its key. Oldest first.
@@ -185,6 +189,9 @@ pub struct JobRow {
     pub pending_notifications: u32,
     /// The job that runs this one's `failure_handler`, until this one is retried.
     pub failure_handler_job: Option<ItemId>,
+    /// The failure handler that a retry has cancelled, until it has stopped. Meanwhile, this job
+    /// starts neither an attempt nor another failure handler.
+    pub stopping_handler: Option<ItemId>,
     /// `None` until the job has a step or a signal.
     pub steps: Option<Box<JobSteps>>,
 }
@@ -211,6 +218,22 @@ impl JobRow {
 
     pub fn has_pending_calls(&self) -> bool {
         self.steps.as_ref().is_some_and(|steps| steps.pending_calls().next().is_some())
+    }
+
+    /// Whether the job and its children have ended.
+    pub fn has_stopped(&self) -> bool {
+        self.state.has_ended() && !self.has_pending_calls()
+    }
+
+    /// The key whose next job must wait for this one, although this one does not hold it: this is
+    /// an earlier holder whose children are still stopping, or the failure handler of one.
+    pub fn cleanup_key(&self) -> Option<Hash> {
+        match &self.spec.failure_of {
+            _ if self.has_stopped() => None,
+            Some(failed) => failed.key,
+            None if self.state.has_ended() => KeyKind::Application.hash_key(&self.spec.key),
+            None => None,
+        }
     }
 
     /// How often workers have claimed the job.
@@ -249,6 +272,7 @@ impl JobRow {
     pub fn is_in_lane(&self) -> bool {
         self.state == JobState::Waiting
             && !self.is_follower
+            && self.stopping_handler.is_none()
             && self.suspension() != Suspension::Indefinite
     }
 
@@ -265,9 +289,12 @@ impl JobRow {
         self.cancelling || self.has_timed_out(now_ms)
     }
 
-    /// Whether internal tasks refer to the job, so that it must not be removed yet.
+    /// Whether internal tasks or a failure handler refer to the job, so that it must not be removed
+    /// yet.
     pub fn is_referenced(&self) -> bool {
-        self.pending_notifications > 0 || self.has_pending_calls()
+        self.pending_notifications > 0
+            || self.has_pending_calls()
+            || self.stopping_handler.is_some()
     }
 
     /// Whether the job has an [`EndedRow`], so that the queue's retention applies to it.
@@ -688,6 +715,10 @@ pub struct ApplicationKeyRow {
     pub unfinished: Vec<ItemId>,
     /// The job that finished last, while it is retained.
     pub last_finished: Option<ItemId>,
+    /// The number of jobs whose [`JobRow::cleanup_key`] is this key.
+    pub cleanups: u64,
+    /// The last of those that has changed. It only explains why a follower waits.
+    pub last_cleanup: Option<ItemId>,
 }
 
 impl ApplicationKeyRow {

@@ -998,13 +998,22 @@ pub struct SlotsRow {
     /// During a rebalance, the number of slots that had to move when it began. `None` once it has
     /// ended or was cancelled.
     pub rebalance_slots: Option<u16>,
+    /// Whether the last rebalance was cancelled, so that no migration may begin.
+    pub is_cancelled: bool,
 }
 
 impl SlotsRow {
     /// A slot map with no migrations yet.
     pub fn initial(slots: &Slots, shards: u16) -> Self {
         let ranges = slots.ranges().iter().map(|range| (range.first, range.shard)).collect();
-        Self { shards, ranges, last_migration: 0, migration: None, rebalance_slots: None }
+        Self {
+            shards,
+            ranges,
+            last_migration: 0,
+            migration: None,
+            rebalance_slots: None,
+            is_cancelled: false,
+        }
     }
 
     /// Whether rows are moving between shards, or are about to.

@@ -36,6 +36,8 @@ const PREFACE_BYTES: usize = 24;
 /// The part of a frame header after its length and type.
 const HEADER_REST_BYTES: usize = 5;
 const DATA_FRAME: u8 = 0;
+/// A DATA frame with less than this counts as a frame without data.
+const SMALL_DATA_BYTES: usize = 128;
 /// A connection is noisy while it has sent this many more frames without data than its requests
 /// account for.
 const QUIET_FRAMES_MAX: usize = 256;
@@ -66,10 +68,8 @@ impl FrameCounter {
             // A frame header starts with a 24-bit length and a type.
             if let [high, middle, low, kind] = self.header[..] {
                 let length = u32::from_be_bytes([0, high, middle, low]) as usize;
-                match kind == DATA_FRAME && length > 0 {
-                    true => frames += 1,
-                    false => self.other_frames += 1,
-                }
+                frames += usize::from(kind == DATA_FRAME && length > 0);
+                self.other_frames += usize::from(kind != DATA_FRAME || length < SMALL_DATA_BYTES);
                 self.skip = HEADER_REST_BYTES + length;
                 self.header.clear();
             }

@@ -171,10 +171,12 @@ impl Items<'_> {
     }
 
     fn selects_job(&self, job: &Job, names_handler: bool) -> bool {
+        // A failure handler matches its job's filter, but the change is not meant for it.
+        if job.failure_of.is_some() && !names_handler {
+            return false;
+        }
         if self.change.spec.action != BulkAction::Retry {
-            // Failure handlers match the filter of the cancellation that has started them.
-            let is_spared = job.failure_of.is_some() && !names_handler;
-            return job.may_control && job.ended_ms == 0 && !job.cancelling && !is_spared;
+            return job.may_control && job.ended_ms == 0 && !job.cancelling;
         }
         // Once it has finished, such a job is retried only through its run or its parent.
         let has_run_or_parent = !job.run_id.is_empty() || !job.parent.is_empty();

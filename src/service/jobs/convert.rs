@@ -218,7 +218,7 @@ pub(crate) fn job_to_proto(
     }
 }
 
-fn failed_job_to_proto(FailedJob { id, is_cancelled, error }: FailedJob) -> proto::FailedJob {
+fn failed_job_to_proto(FailedJob { id, is_cancelled, error, .. }: FailedJob) -> proto::FailedJob {
     let state = if is_cancelled { job::State::Cancelled } else { job::State::Failed };
     proto::FailedJob { job_id: id.to_string(), state: state.into(), error }
 }

@@ -108,8 +108,8 @@ fn validate_finish(
             return Err(Problem::invalid("outcome", "must be COMPLETE, FAIL, RELEASE or SUSPEND"));
         }
     };
-    if request.linger_ms > 0 && report != Report::Suspend {
-        return Err(Problem::invalid("linger_ms", "is allowed only when suspending a job"));
+    if request.linger_ms > 0 && matches!(report, Report::Complete | Report::Release) {
+        return Err(Problem::invalid("linger_ms", "is allowed only when suspending or failing"));
     }
     let linger_ms = request.linger_ms.min(JobSteps::LINGER_MS_MAX);
     let blocks_key = request.scope() == Scope::Key;

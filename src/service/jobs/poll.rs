@@ -255,10 +255,8 @@ pub(crate) async fn poll(
             continue;
         }
         let long_polls = &service.node.budgets.long_polls;
-        if leases.is_ok()
-            && let Ok(_permit) =
-                long_polls.try_acquire(session.caller.holder(), targets.len() * PEEK_BYTES)
-        {
+        let permit = long_polls.try_acquire(session.caller.holder(), targets.len() * PEEK_BYTES);
+        if leases.is_ok() && permit.is_ok() {
             let mut peeks: FuturesUnordered<_> =
                 targets.into_iter().map(|target| active_poll.peek(target)).collect();
             tokio::select! {
@@ -267,10 +265,19 @@ pub(crate) async fn poll(
                 () = tokio::time::sleep_until(active_poll.deadline.min(Instant::now() + WAIT_SLICE)) => {}
             }
         } else {
+            let delay = retry_delay(targets.len(), permit.is_ok());
             drop(targets);
-            tokio::time::sleep(RETRY_DELAY).await;
+            let retry_at = active_poll.deadline.min(Instant::now() + delay);
+            tokio::time::sleep_until(retry_at).await;
         }
     }
+}
+
+/// How long a poll that cannot peek waits until it asks all of its partitions again. The delay
+/// bounds its requests per second, most strictly if it is beyond the `long_polls` budget.
+fn retry_delay(partitions: usize, is_within_budget: bool) -> Duration {
+    let partitions_per_delay = if is_within_budget { 16 } else { 1 };
+    RETRY_DELAY * partitions.div_ceil(partitions_per_delay).max(1) as u32
 }
 
 impl ActivePoll {
@@ -306,7 +313,12 @@ impl ActivePoll {
             self.report_poll();
         }
         self.free = reported_free.unwrap_or_else(|| self.capacity.clone());
+        let reported_labels = self.free.labels.len();
         self.free.labels.extend(self.capacity.labels.clone());
+        if reported_labels > 0 {
+            // Every partition would reject too many labels.
+            resources_from_proto("free", Some(resources_to_proto(self.free.clone())))?;
+        }
         // An overloaded worker offers nothing, and waiting for its jobs may not change that, so it
         // must not hold a reservation. A worker that is merely full can be reserved as soon as one
         // of its jobs ends.

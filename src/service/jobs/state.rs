@@ -79,6 +79,13 @@ pub(crate) fn rejection_to_problem(rejection: JobRejection, group: GroupId) -> P
             Code::Conflict,
             format!("the job is a child of job {parent}; retry that job instead"),
         ),
+        JobRejection::FailureIsGone(failed) => Problem::new(
+            Code::Conflict,
+            format!(
+                "the job is the failure handler of job {failed}, which was retried or has passed \
+                 its key to another job; it cannot run again, because it could undo their work"
+            ),
+        ),
         JobRejection::Suspended => Problem::new(
             Code::Conflict,
             "the job is waiting for one of its steps; send the signal that it waits for, or change \

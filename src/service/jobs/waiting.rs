@@ -227,15 +227,14 @@ impl<'a> WaitReasons<'a> {
     /// The first of the jobs that must run in order with this one.
     fn predecessor(&self, group: GroupId, job: &JobRow) -> Result<Option<ItemId>, StoreError> {
         let store = &self.node.store;
-        if job.is_follower && job.failure_handler_job.is_some() {
-            return Ok(job.failure_handler_job);
+        if job.stopping_handler.is_some() {
+            return Ok(job.stopping_handler);
         }
         if job.is_follower {
             let hash = KeyKind::Application.hash_key(&job.spec.key).unwrap_or_default();
             let row = Key::job_key(group, job.partition, hash, job.owner.client).read(store)?;
-            return Ok(
-                row.and_then(|ApplicationKeyRow { unfinished, .. }| unfinished.first().copied())
-            );
+            let ApplicationKeyRow { unfinished, last_cleanup, .. } = row.unwrap_or_default();
+            return Ok(last_cleanup.or(unfinished.first().copied()));
         }
         if job.order != Order::Queued {
             return Ok(None);

@@ -28,7 +28,7 @@ pub(crate) struct DefinitionCache {
 }
 
 fn memory_bytes(definition: &ChunkedDefinition) -> usize {
-    let steps = definition.chunks.iter().flatten();
+    let steps = definition.chunks.iter().flat_map(|chunk| chunk.iter());
     let step_bytes: usize = steps.map(|step| STEP_BYTES + DECODED_FACTOR * step.bytes).sum();
     step_bytes + DECODED_FACTOR * definition.head.bytes
 }
@@ -92,7 +92,7 @@ mod tests {
         let add = async |namespace, serial, bytes: usize| {
             let graph = document.compile(&"w".parse().unwrap(), None);
             let mut definition = ChunkedDefinition::from(graph.unwrap());
-            definition.head.bytes = bytes / DECODED_FACTOR;
+            Arc::make_mut(&mut definition.head).bytes = bytes / DECODED_FACTOR;
             let compile = async { Ok::<_, ()>(definition) };
             cache
                 .get_or_compile(

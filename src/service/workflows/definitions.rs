@@ -231,7 +231,8 @@ async fn check_dropped_handlers(
         }
         loaded => loaded?.0,
     };
-    let steps: Vec<&Step> = latest.chunks.iter().flatten().map(|row| &row.step).collect();
+    let steps: Vec<&Step> =
+        latest.chunks.iter().flat_map(|chunk| chunk.iter()).map(|row| &row.step).collect();
     let may_run = |step: &&Step| {
         let undone = step.compensates.and_then(|undone| steps.get(undone.step as usize));
         !step.is_disabled() && undone.is_none_or(|undone| !undone.is_disabled())

@@ -633,14 +633,15 @@ fn new_run(
         ordered_queues,
         is_placeholder: lacks_quota && request.precancelled,
     };
+    let over_quota = lacks_quota && !request.precancelled;
     Ok(NewRun {
         spec,
         head,
         input: input.as_str().to_owned().into(),
         due,
-        step_definitions: definition.chunks[0].clone(),
+        step_definitions: if over_quota { [].into() } else { definition.chunks[0].clone() },
         quotas: quotas_of(service, owner),
-        over_quota: lacks_quota && !request.precancelled,
+        over_quota,
         is_precancelled: request.precancelled,
         waiter,
     })

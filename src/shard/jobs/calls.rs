@@ -208,8 +208,7 @@ impl Shard<'_, '_> {
             wake(job, request, now_ms);
         }
         if job.state.has_ended() {
-            self.release_retried_job(id, job)?;
-            self.start_failure_handler(id, job)?;
+            self.continue_after_job(id, job)?;
             self.notify_job_waiter(id, job)?;
         }
         Ok(())

@@ -226,11 +226,12 @@ impl Shard<'_, '_> {
             self.activity_mut(job.partition)?.failed += 1;
         }
         job.is_follower = false;
-        if let Some(steps) = &mut job.steps {
+        if let Some(steps) = job.steps.as_mut().filter(|it| it.suspension != Suspension::None) {
+            // A retry must not wait for the step, because nothing would wake the job earlier.
             steps.suspension = Suspension::None;
+            job.due_ms = job.due_ms.min(job.ended_ms);
         }
         self.release_job_key(id, job, true)?;
-        self.release_retried_job(id, job)?;
         let is_discarded = job.spec.task.is_none()
             && job.spec.failure_of.is_none()
             && job.spec.tags.labels().iter().any(|(key, _)| key == DISCARD_LABEL);
@@ -243,7 +244,7 @@ impl Shard<'_, '_> {
         {
             job.dead_letter_id = Some(self.add_job_dead_letter(id, job)?);
         }
-        self.start_failure_handler(id, job)?;
+        self.continue_after_job(id, job)?;
         self.notify_job_waiter(id, job)?;
         self.append_if_removable(job)?;
         self.emit_job_effect(JobEffect::Ended(id));
@@ -262,6 +263,7 @@ impl Shard<'_, '_> {
             let row = EndedRow { id, ended_ms: job.ended_ms, parent: job.retaining_parent() };
             self.set_row(Key::ended_job(group, partition, job.number), &row, change);
         }
+        self.count_cleanup(id, job, change)?;
         if let Some((kind, at_ms)) = job.deadline() {
             self.set_row(Key::job_deadline(group, kind, at_ms, id), &(), change);
         }

@@ -6,6 +6,8 @@
 //! 1. The key's row lists exactly the client's unfinished jobs with the key, at most two.
 //! 2. If there are two, the first has started and the second is a *follower*. A follower is in no
 //!    lane, so it cannot be claimed until the first job has finished or was removed.
+//! 3. The first is a follower too while an earlier job with the key has a *cleanup*: children that
+//!    are stopping, or a failure handler. Either could undo what the new job does.
 
 use boomerang_core::{GroupId, ItemId, Owner, Partition};
 use boomerang_schema::keys::jobs::Hash;
@@ -14,6 +16,7 @@ use boomerang_schema::rows::jobs::{ApplicationKeyRow, JobRow, JobSpec, KeyHolder
 use boomerang_schema::{StoreError, table};
 
 use crate::Shard;
+use crate::usage::add;
 
 /// Maximum length of [`JobRow::other_idempotency_keys`]. It bounds the size of a job that is
 /// replaced without end, and the work of removing it.
@@ -53,19 +56,24 @@ impl Shard<'_, '_> {
         Ok(self.job_key_row(partition, owner, key)?.and_then(|(_, row)| row.holder()))
     }
 
-    /// Makes a new or retried job the holder of its key, if it has one.
-    pub(super) fn acquire_job_key(&mut self, id: ItemId, job: &JobRow) -> Result<(), StoreError> {
+    /// Makes a new or retried job the holder of its key, if it has one. The job must be unindexed.
+    pub(super) fn acquire_job_key(
+        &mut self,
+        id: ItemId,
+        job: &mut JobRow,
+    ) -> Result<(), StoreError> {
         if let Some((row_key, mut row)) =
             self.job_key_row(job.partition, job.owner, &job.spec.key)?
         {
+            job.is_follower = !row.unfinished.is_empty() || row.cleanups > 0;
             row.unfinished.push(id);
             self.rows.put(row_key, &row);
         }
         Ok(())
     }
 
-    /// Releases the key of a job that has finished or is being removed, and lets the job's follower
-    /// start. The key still refers to the job afterwards if `is_retained`.
+    /// Releases the key of a job that has finished or is being removed. The key still refers to the
+    /// job afterwards if `is_retained`.
     pub(super) fn release_job_key(
         &mut self,
         id: ItemId,
@@ -76,20 +84,50 @@ impl Shard<'_, '_> {
         else {
             return Ok(());
         };
-        if let [first, follower_id] = row.unfinished[..]
-            && first == id
-        {
-            let mut follower = self.rows.require(&Key::job(self.group, follower_id))?;
-            self.unindex_job(follower_id, &follower)?;
-            follower.is_follower = false;
-            self.store_job(follower_id, &mut follower)?;
-        }
         row.unfinished.retain(|unfinished| *unfinished != id);
         row.last_finished =
             if is_retained { Some(id) } else { row.last_finished.filter(|last| *last != id) };
-        match row.latest() {
-            Some(_) => self.rows.put(row_key, &row),
-            None => self.rows.delete(row_key),
+        self.store_job_key(row_key, &row);
+        Ok(())
+    }
+
+    fn store_job_key(&mut self, key: RowKey<table::JobKey>, row: &ApplicationKeyRow) {
+        self.set_row(key, row, if row.latest().is_some() || row.cleanups > 0 { 1 } else { -1 });
+    }
+
+    /// Adds the job to the cleanups of a key (`change` is 1) or removes it (-1), if it is one.
+    pub(super) fn count_cleanup(
+        &mut self,
+        id: ItemId,
+        job: &JobRow,
+        change: i64,
+    ) -> Result<(), StoreError> {
+        let Some(hash) = job.cleanup_key() else { return Ok(()) };
+        let row_key = Key::job_key(self.group, job.partition, hash, job.owner.client);
+        let mut row = self.rows.get(&row_key)?.unwrap_or_default();
+        add(&mut row.cleanups, change);
+        row.last_cleanup =
+            if change > 0 { Some(id) } else { row.last_cleanup.filter(|_| row.cleanups > 0) };
+        self.store_job_key(row_key, &row);
+        Ok(())
+    }
+
+    /// Lets the next job with the key start, if it has waited only for `job`. That job has stopped
+    /// or is being removed, and must be unindexed.
+    pub(super) fn release_follower(&mut self, job: &JobRow) -> Result<(), StoreError> {
+        let hash = match &job.spec.failure_of {
+            Some(failed) => failed.key,
+            None => KeyKind::Application.hash_key(&job.spec.key),
+        };
+        let Some(hash) = hash else { return Ok(()) };
+        let row_key = Key::job_key(self.group, job.partition, hash, job.owner.client);
+        let row = self.rows.get(&row_key)?.filter(|row| row.cleanups == 0);
+        let Some(id) = row.and_then(|row| row.unfinished.first().copied()) else { return Ok(()) };
+        let mut first = self.rows.require(&Key::job(self.group, id))?;
+        if first.is_follower {
+            self.unindex_job(id, &first)?;
+            first.is_follower = false;
+            self.store_job(id, &mut first)?;
         }
         Ok(())
     }
@@ -106,7 +144,7 @@ impl Shard<'_, '_> {
         self.index_job_tags(id, &old, -1);
         self.rows.delete(Key::job_input(self.group, id));
         job.is_follower = old.is_follower;
-        job.failure_handler_job = old.failure_handler_job;
+        job.stopping_handler = old.stopping_handler;
         job.steps = old.steps;
         job.other_idempotency_keys = old.other_idempotency_keys;
         if let Some(key) = KeyKind::Idempotency.hash_key(&old.spec.idempotency_key) {

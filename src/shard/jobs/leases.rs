@@ -441,7 +441,8 @@ impl Shard<'_, '_> {
     }
 
     /// Answers a report whose lease is no longer valid. If the worker is repeating a report that
-    /// was already applied, acknowledges it again.
+    /// was already applied, acknowledges it again. A wakeup counts as a repetition of a failure too,
+    /// because that is how an attempt suspends a job whose step will be retried.
     fn answer_late_report(
         &mut self,
         lease: Lease,
@@ -449,9 +450,8 @@ impl Shard<'_, '_> {
         report: Report,
         linger_ms: u64,
     ) -> Result<JobReply, StoreError> {
-        let is_repeated = self
-            .attempt_for_lease(lease, &job)?
-            .is_some_and(|attempt| attempt.report == Some(report));
+        let applied = self.attempt_for_lease(lease, &job)?.and_then(|attempt| attempt.report);
+        let is_repeated = applied == Some(report) || linger_ms > 0 && applied == Some(Report::Fail);
         if !is_repeated {
             return Ok(STALE);
         }

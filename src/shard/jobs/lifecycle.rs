@@ -3,16 +3,16 @@
 
 use std::collections::BTreeMap;
 
-use boomerang_core::{AccessScope, ClientId, Due, ItemId, JobState, Owner, Partition, Retry};
+use boomerang_core::{AccessScope, ClientId, Due, ItemId, JobState, Owner, Partition};
 use boomerang_faults::Fault;
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
 use boomerang_schema::keys::jobs::Hash;
 use boomerang_schema::rows::job_steps::{FailureStage, Suspension};
 use boomerang_schema::rows::jobs::{
-    EndedRow, FailedJob, JobInputRow, JobRow, JobSpec, KeyHolderRow, KeyKind, Order, Parent,
+    EndedRow, JobAttemptState, JobInputRow, JobRow, JobSpec, KeyHolderRow, KeyKind, Order, Parent,
 };
-use boomerang_wire::convert::{job_input_for_handler, job_input_with_payload};
+use boomerang_wire::convert::job_input_with_payload;
 use bytes::Bytes;
 
 use super::keys::holder_key;
@@ -206,7 +206,6 @@ impl Shard<'_, '_> {
         };
         let mut job = JobRow {
             state: if is_precancelled { JobState::Cancelled } else { JobState::Waiting },
-            is_follower: outcome == SubmitOutcome::Follower,
             order: if is_ordered { Order::Queued } else { Order::None },
             ..new_job_row((submit.owner, &submit.client), partition, spec, number, input_bytes)
         };
@@ -216,7 +215,7 @@ impl Shard<'_, '_> {
         if let Some((_, old)) = replaced {
             self.replace_job(id, &mut job, old)?;
         } else {
-            self.acquire_job_key(id, &job)?;
+            self.acquire_job_key(id, &mut job)?;
             self.activity_mut(partition)?.submitted += 1;
         }
         if let Some(holder) = holder {
@@ -226,7 +225,7 @@ impl Shard<'_, '_> {
         Ok(Ok(Submitted { id, job, outcome }))
     }
 
-    fn store_new_job(
+    pub(super) fn store_new_job(
         &mut self,
         id: ItemId,
         job: &mut JobRow,
@@ -236,77 +235,6 @@ impl Shard<'_, '_> {
         let row_bytes = input.len() + 16;
         self.rows.put_sized(Key::job_input(self.group, id), &JobInputRow(input), row_bytes);
         self.store_job(id, job)
-    }
-
-    /// Creates the job that runs the failure handler of a job that has ended, if it needs one.
-    /// Call this when the job ends and when one of its calls does: the handler waits for the last.
-    ///
-    /// No limit rejects the new job: it takes the place of the one that has ended, and has no
-    /// failure handler itself. It needs no resources, because their lack may be why the job failed.
-    pub(super) fn start_failure_handler(
-        &mut self,
-        failed_id: ItemId,
-        failed: &mut JobRow,
-    ) -> Result<(), StoreError> {
-        let handler = &failed.spec.failure_handler;
-        let is_cancelled = failed.state == JobState::Cancelled;
-        if handler.is_empty()
-            || failed.has_pending_calls()
-            || is_cancelled && Fault::SkipFailureHandler.is_on()
-        {
-            return Ok(());
-        }
-        let Some(failure) = failed.failure() else { return Ok(()) };
-        let JobInputRow(input) = self.rows.require(&Key::job_input(self.group, failed_id))?;
-        self.entry_size.count(failed.owner.namespace, input.len());
-        let input = job_input_for_handler(input, handler.clone());
-        let failure_of = FailedJob { id: failed_id, is_cancelled, error: failure.text };
-        let spec = JobSpec {
-            handler: handler.clone(),
-            failure_of: Some(Box::new(failure_of)),
-            retry: Retry::CALLBACK,
-            tags: failed.spec.tags.clone(),
-            headers: failed.spec.headers.clone(),
-            priority: failed.spec.priority,
-            lease_ms: failed.spec.lease_ms,
-            timeout_ms: failed.spec.timeout_ms,
-            concurrency_key: failed.spec.concurrency_key.clone(),
-            author: failed.spec.author,
-            dead_letter: failed.spec.dead_letter.clone(),
-            ..JobSpec::default()
-        };
-        let partition = failed.partition;
-        let (id, number) = self.next_id(partition)?;
-        let input_bytes = input.len() as u64;
-        let mut job = JobRow {
-            order: if failed.order == Order::None { Order::None } else { Order::Queued },
-            ..new_job_row((failed.owner, &failed.client), partition, spec, number, input_bytes)
-        };
-        job.set_first_due(self.meta.now_ms);
-        job.update_lane();
-        self.activity_mut(partition)?.submitted += 1;
-        failed.failure_handler_job = Some(id);
-        self.store_new_job(id, &mut job, input)
-    }
-
-    /// If `ended` is a failure handler whose children have ended too, lets the retry that has
-    /// waited for it start.
-    pub(super) fn release_retried_job(
-        &mut self,
-        ended_id: ItemId,
-        ended: &JobRow,
-    ) -> Result<(), StoreError> {
-        let Some(FailedJob { id, .. }) = ended.spec.failure_of.as_deref() else { return Ok(()) };
-        if ended.has_pending_calls() {
-            return Ok(());
-        }
-        let is_waiting =
-            |job: &JobRow| job.is_follower && job.failure_handler_job == Some(ended_id);
-        let Some(mut job) = self.job(*id)?.filter(is_waiting) else { return Ok(()) };
-        self.unindex_job(*id, &job)?;
-        job.failure_handler_job = None;
-        job.is_follower = false;
-        self.store_job(*id, &mut job)
     }
 
     /// Handles a submission whose idempotency key the job `id` already holds.
@@ -343,7 +271,7 @@ impl Shard<'_, '_> {
 
     /// Returns a new job ID and its submission number. IDs within a partition sort in submission
     /// order, even within one millisecond.
-    fn next_id(&mut self, partition: Partition) -> Result<(ItemId, u64), StoreError> {
+    pub(super) fn next_id(&mut self, partition: Partition) -> Result<(ItemId, u64), StoreError> {
         let [a, b, c, d, ..] = partition.queue;
         let queue_bits = u64::from(u32::from_be_bytes([a, b, c, d]));
         for _ in 0..ID_ATTEMPTS_MAX {
@@ -390,7 +318,7 @@ impl Shard<'_, '_> {
 
     /// Cancels a job. A running job is only flagged, and keeps its lease and keys until its worker
     /// stops it. Returns whether the job changed.
-    fn stop_job(
+    pub(super) fn stop_job(
         &mut self,
         id: ItemId,
         job: &mut JobRow,
@@ -501,6 +429,9 @@ impl Shard<'_, '_> {
         if let Some(holder) = self.job_key_holder(job.partition, job.owner, &job.spec.key)? {
             return Ok(JobReply::Rejected(JobRejection::KeyHeld(holder)));
         }
+        if let Some(rejection) = self.check_retry_of_failure_handler(&job)? {
+            return Ok(JobReply::Rejected(rejection));
+        }
         self.restart_job(id, &mut job, payload)?;
         Ok(JobReply::Job { job: Box::new(job), changed: true })
     }
@@ -512,19 +443,14 @@ impl Shard<'_, '_> {
         job: &mut JobRow,
         payload: Option<Bytes>,
     ) -> Result<(), StoreError> {
-        // The handler would undo what the retry does, so the job also waits until it has stopped.
-        let mut running_handler = None;
-        if let Some(handler_id) = job.failure_handler_job
-            && let Some(mut handler_job) = self.job(handler_id)?
-        {
-            self.stop_job(handler_id, &mut handler_job, None)?;
-            let is_stopping = handler_job.cancelling || handler_job.has_pending_calls();
-            running_handler = is_stopping.then_some(handler_id);
-        }
-        self.acquire_job_key(id, job)?;
         self.unindex_job(id, job)?;
-        job.failure_handler_job = running_handler;
-        job.is_follower = running_handler.is_some();
+        self.stop_failure_handler(job)?;
+        self.acquire_job_key(id, job)?;
+        // A job that was cancelled before its due time still waits for that time, unless it was the
+        // time of a retry.
+        let keeps_due = job.last_attempt.as_ref().is_none_or(|attempt| {
+            job.state == JobState::Cancelled && attempt.state == JobAttemptState::Released
+        });
         if let Some(steps) = job.steps.as_mut().filter(|_| job.state == JobState::Cancelled) {
             // No failure has ended the job, and the cancellation may have interrupted a fallback.
             steps.advance_failures(FailureStage::Seen, FailureStage::Survived);
@@ -541,8 +467,7 @@ impl Shard<'_, '_> {
         if let Some(steps) = &mut job.steps {
             steps.reopen();
         }
-        // A job that was cancelled before its due time still waits for that time.
-        let due_ms = if job.has_started() { 0 } else { job.due_ms };
+        let due_ms = if keeps_due { job.due_ms } else { 0 };
         job.set_first_due(due_ms.max(self.meta.now_ms));
         job.update_lane();
         if let Some(payload) = payload {
@@ -669,6 +594,9 @@ impl Shard<'_, '_> {
         }
         self.remove_steps(id, job);
         self.release_job_key(id, job, false)?;
+        if !job.has_stopped() {
+            self.release_waiting_jobs(id, job)?;
+        }
         self.index_job_tags(id, job, -1);
         self.rows.delete(Key::job_input(self.group, id));
         self.rows.delete(Key::job(self.group, id));
@@ -677,7 +605,7 @@ impl Shard<'_, '_> {
 }
 
 /// The row of a waiting job that has no due time yet.
-fn new_job_row(
+pub(super) fn new_job_row(
     (owner, client): (Owner, &ClientId),
     partition: Partition,
     spec: JobSpec,
@@ -711,6 +639,7 @@ fn new_job_row(
         cancelled_by: None,
         pending_notifications: 0,
         failure_handler_job: None,
+        stopping_handler: None,
         steps: None,
     }
 }

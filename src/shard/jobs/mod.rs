@@ -33,6 +33,7 @@ mod calls;
 mod concurrency_keys;
 pub(crate) mod deletion;
 mod erase;
+mod failure_handlers;
 mod indexes;
 mod keys;
 mod leases;
@@ -531,6 +532,9 @@ pub enum JobRejection {
     OwnedByRun(ItemId),
     /// The job cannot be retried, because it is a child of this job.
     OwnedByParent(ItemId),
+    /// The job cannot be retried, because it is the failure handler of this job, which was retried
+    /// or has passed its key on.
+    FailureIsGone(ItemId),
     /// The job waits for a step, which the request cannot end.
     Suspended,
     /// Like `Limit`, for what one job may store.

@@ -465,7 +465,10 @@ impl Shard<'_, '_> {
         let stored = step.find_in(steps);
         let mut row = JobStepRow::pending(step.kind(), step.name, step.occurrence, now_ms);
         let claim = job.claim();
-        let sequence = JobStepRow::sequence(claim, steps.requests);
+        let sequence = match step.action {
+            StepAction::Run { forces_replay: true, .. } => JobStepRow::sequence(claim + 1, 0),
+            _ => JobStepRow::sequence(claim, steps.requests),
+        };
         let mut old_bytes = 0;
         if let Some(number) = stored {
             let mut old = self.job_step(id, number)?;

@@ -1,6 +1,7 @@
 //! Randomized tests of the job state machine. They check the lease invariants on every reply, and
 //! check all indexes and counters against the job rows.
 
+mod failure_handlers;
 pub(crate) mod flow_control;
 mod history;
 mod ids;
@@ -16,7 +17,9 @@ use boomerang_faults::Fault;
 use boomerang_schema::codec::decode;
 use boomerang_schema::overlay::{MemoryRows, Overlay};
 use boomerang_schema::rows::job_steps::Suspension;
-use boomerang_schema::rows::jobs::{ApplicationKeyRow, KeyKind, LaneRow, PartitionRow};
+use boomerang_schema::rows::jobs::{
+    ApplicationKeyRow, EndedRow, JobAttemptState, KeyKind, LaneRow, PartitionRow,
+};
 use boomerang_schema::rows::restore::RestoreState;
 use boomerang_schema::rows::{Applied, ShardMetaRow, Waiter};
 use boomerang_schema::table::{self, StateKey};
@@ -42,6 +45,12 @@ const KEY_LIMITS: ClaimLimits = ClaimLimits {
 
 fn partition() -> Partition {
     Partition::new(OWNER.namespace, &"q".parse().unwrap(), 0)
+}
+
+/// Whether the job's due time is one that a client or a worker has chosen.
+fn is_cancelled_before_due(job: &JobRow) -> bool {
+    let last_state = job.last_attempt.as_ref().map(|attempt| attempt.state);
+    job.state == JobState::Cancelled && matches!(last_state, None | Some(JobAttemptState::Released))
 }
 
 fn client() -> ClientId {
@@ -289,7 +298,8 @@ impl TestShard {
                 }
             }
             (JobRequest::Retry(id, _), JobReply::Job { job, .. })
-                if !job.has_started() && job.due_ms < jobs_before[&id].due_ms =>
+                if is_cancelled_before_due(&jobs_before[&id])
+                    && job.due_ms < jobs_before[&id].due_ms =>
             {
                 return Err(format!("the retry of {id} has made it due early"));
             }
@@ -348,7 +358,9 @@ impl TestShard {
     /// cancelled and left without children, once, and no other.
     fn check_failure_handlers(&self, before: &BTreeMap<ItemId, JobRow>) -> Result<(), String> {
         let jobs = self.jobs();
-        let is_over = |job: &JobRow| job.failure().is_some() && !job.has_pending_calls();
+        let is_over = |job: &JobRow| {
+            job.failure().is_some() && job.has_stopped() && job.stopping_handler.is_none()
+        };
         let expected: Vec<_> = jobs
             .iter()
             .filter(|(id, job)| is_over(job) && before.get(id).is_some_and(|job| !is_over(job)))
@@ -365,21 +377,31 @@ impl TestShard {
         if started != expected {
             return Err(format!("started the failure handlers {started:?}, not {expected:?}"));
         }
-        for (id, job) in jobs.iter().filter(|(_, job)| !job.state.has_ended()) {
-            let handler_job = before.get(id).and_then(|job| jobs.get(&job.failure_handler_job?));
-            let is_handler_running = |handler: &JobRow| {
-                (handler.running().is_some() || handler.has_pending_calls())
-                    && handler.spec.failure_of.as_ref().is_some_and(|failed| failed.id == *id)
+        for (handler_id, handler) in jobs.iter().filter(|(_, job)| !job.has_stopped()) {
+            let Some(failure) = &handler.spec.failure_of else { continue };
+            let has_key = |job: &&JobRow| failure.key.is_some() && !job.spec.key.is_empty();
+            let failed = jobs.get(&failure.id);
+            let is_current = failed.is_none_or(|job| job.failure_handler_job == Some(*handler_id));
+            if !is_current && !handler.cancelling && !handler.state.has_ended() {
+                return Err(format!("the failure handler {handler_id} continues after a retry"));
+            }
+            if failed.is_some_and(|job| !is_current && job.stopping_handler != Some(*handler_id)) {
+                return Err(format!("the retry of {} may overtake {handler_id}", failure.id));
+            }
+            // The holder of the key may have started before its follower was cancelled.
+            let has_just_started = |(id, job): (&ItemId, &JobRow)| {
+                let was_unblocked =
+                    before.get(id).is_some_and(|job| !job.state.has_ended() && !job.is_follower);
+                has_key(&job) && job.is_in_lane() && !was_unblocked
             };
-            let running_handler = job.failure_handler_job.map(|id| &jobs[&id]);
-            assert!(running_handler.is_none_or(is_handler_running));
-            assert!(running_handler.is_none() || job.is_follower);
-            if job.is_in_lane() && jobs.values().any(is_handler_running) {
-                return Err(format!("the retry of {id} may overtake its failure handler"));
+            if jobs.iter().any(has_just_started) {
+                return Err(format!(
+                    "a job may overtake the failure handler {handler_id} of its key"
+                ));
             }
-            if handler_job.is_some_and(|job| !job.state.has_ended() && !job.cancelling) {
-                return Err(format!("the retry of {id} has not cancelled its failure handler"));
-            }
+        }
+        for handler_id in jobs.values().filter_map(|job| job.stopping_handler) {
+            assert!(!jobs[&handler_id].has_stopped());
         }
         Ok(())
     }
@@ -434,6 +456,10 @@ impl TestShard {
                 StateKey::JobByState(table::JobByState { state, .. }) => {
                     assert_eq!(job.unwrap().state, state)
                 }
+                StateKey::EndedJob(_) => {
+                    let EndedRow { id, .. } = decode(value).unwrap();
+                    assert!(jobs[&id].is_removable(), "retention would remove {id}");
+                }
                 StateKey::JobKey(_) => key_row = decode(value).unwrap(),
                 StateKey::WaitingJob(table::WaitingJob { position, .. }) => {
                     waiting += u64::from(position.due_ms == job.unwrap().due_ms)
@@ -446,9 +472,9 @@ impl TestShard {
                 _ => {}
             }
         }
-        let suspended = count(&|job| job.suspension() == Suspension::Indefinite);
+        let is_blocked = |job: &JobRow| job.state == JobState::Waiting && !job.is_in_lane();
         assert_eq!(
-            [waiting + suspended + count(&|job| job.is_follower), deadlines],
+            [waiting + count(&is_blocked), deadlines],
             [JobState::Waiting, JobState::Running].map(|state| count(&|job| job.state == state))
         );
         assert!(
@@ -463,13 +489,15 @@ impl TestShard {
         assert!(
             match unfinished[..] {
                 [] => true,
-                [job] => !job.is_follower || job.failure_handler_job.is_some(),
+                [_] => true,
                 [first, second] =>
                     first.has_started() && second.is_follower && !second.has_started(),
                 _ => false,
             },
             "only a follower may share its key with an unfinished job: {unfinished:?}"
         );
+        assert_eq!(key_row.cleanups, count(&|job| job.cleanup_key().is_some()));
+        assert!(unfinished.first().is_none_or(|first| !first.is_follower || key_row.cleanups > 0));
         assert!(key_row.last_finished.is_none_or(|id| jobs.contains_key(&id)));
         self.check_idempotency_keys();
     }
@@ -589,8 +617,9 @@ fn random_logs_keep_invariants_replay_identically_and_leak_no_rows() {
     for seed in rounds(3) {
         let mut shard = TestShard::simulate(300, &mut seed.rng()).unwrap();
         assert_eq!(replay(&shard.log), shard.rows);
-        // The second pass ends the failure handlers that the first has started.
-        for _ in 0..2 {
+        // Each pass ends the failure handlers that the last has started.
+        for _ in 0..4 {
+            shard.end_calls();
             for id in shard.jobs().into_keys() {
                 for request in [
                     JobRequest::Cancel(id, AccessScope::Own(OWNER), client()),

@@ -562,7 +562,12 @@ impl Shard<'_, '_> {
         if shards < row.shards || is_unchanged {
             return Ok(Reply::Exists);
         }
-        self.put_slot_map(&SlotsRow { shards, rebalance_slots: Some(slots), ..row });
+        self.put_slot_map(&SlotsRow {
+            shards,
+            rebalance_slots: Some(slots),
+            is_cancelled: false,
+            ..row
+        });
         Ok(Reply::Done)
     }
 
@@ -572,14 +577,14 @@ impl Shard<'_, '_> {
         let Some(row) = stored.filter(|row| row.rebalance_slots.is_some()) else {
             return Ok(Reply::Exists);
         };
-        self.put_slot_map(&SlotsRow { rebalance_slots: None, ..row });
+        self.put_slot_map(&SlotsRow { rebalance_slots: None, is_cancelled: true, ..row });
         Ok(Reply::Done)
     }
 
     pub(crate) fn update_slot_map(&mut self, command: SlotMapUpdate) -> Result<Reply, StoreError> {
         let mut row = self.slot_map(command.initial_shards)?;
         match (command.phase, row.migration.take()) {
-            (MapPhase::Begin(slot_move), None) => {
+            (MapPhase::Begin(slot_move), None) if !row.is_cancelled => {
                 row.migration = Some(MigrationRow { slot_move, transferred: false });
                 row.last_migration += 1;
             }

@@ -222,3 +222,27 @@ fn injected_fault_leaves_the_copy_outdated() {
     boomerang_faults::on_this_thread(&[]);
     assert!(is_detected);
 }
+
+#[test]
+fn no_migration_begins_after_a_cancellation() {
+    let rows = MemoryRows::default();
+    let mut overlay = Overlay::new(&rows);
+    let mut meta = ShardMetaRow::default();
+    let mut reply_to = |request| {
+        let batch = Batch { requests: vec![request], ..Batch::default() };
+        apply(GroupId::SYSTEM, &mut overlay, &mut meta, batch).unwrap().replies.remove(0)
+    };
+    let administer = |action| {
+        let entry = audit_entry();
+        let change = Administer { authority: None, action, entry, admin_namespace: None };
+        Request::Administer(Box::new(change))
+    };
+    let slot_move = boomerang_core::Slots::even(1).next_move(2).unwrap();
+    let phase = MapPhase::Begin(slot_move);
+    let begin = Request::SlotMapUpdate(Box::new(SlotMapUpdate { initial_shards: 1, phase }));
+    reply_to(administer(AdminAction::SetShardCount(2, 1)));
+    reply_to(administer(AdminAction::CancelRebalance));
+    assert_eq!(reply_to(begin.clone()), Reply::Exists);
+    reply_to(administer(AdminAction::SetShardCount(2, 1)));
+    assert_eq!(reply_to(begin), Reply::Done);
+}

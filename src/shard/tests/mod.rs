@@ -50,6 +50,20 @@ use super::*;
 
 const GROUP: GroupId = GroupId(1);
 
+fn audit_entry() -> AuditRow {
+    AuditRow {
+        at_ms: 0,
+        client: "admin".into(),
+        client_number: ClientNumber(1),
+        address: None,
+        namespace: None,
+        action: "test".into(),
+        subject: String::new(),
+        note: String::new(),
+        count: 1,
+    }
+}
+
 #[derive(Clone, Default, PartialEq, Debug)]
 struct TestShard {
     rows: MemoryRows,
@@ -890,17 +904,7 @@ fn client_and_api_key_lifecycle() {
         (applied.replies[0].clone(), rows.0.len())
     };
     let administer = |action, admin_namespace| {
-        let entry = AuditRow {
-            at_ms: 0,
-            client: "admin".into(),
-            client_number: ClientNumber(1),
-            address: None,
-            namespace: None,
-            action: "test".into(),
-            subject: String::new(),
-            note: String::new(),
-            count: 1,
-        };
+        let entry = audit_entry();
         Request::Administer(Box::new(Administer {
             action,
             entry,

@@ -49,8 +49,8 @@ impl Driver<'_, '_, '_> {
             }
             (OnConflict::Keep, _) => {
                 let holder = Driver::open_existing(self.shard, holder_id)?;
-                // The new run would be lost together with the holder.
-                if holder.run.verdict == Some(StepState::Cancelled) {
+                // The new run would be lost together with a holder that is stopping.
+                if holder.run.verdict.is_some_and(|verdict| verdict != StepState::Succeeded) {
                     return Ok(None);
                 }
                 false

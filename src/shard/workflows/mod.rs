@@ -44,6 +44,7 @@ pub(crate) mod tests;
 mod waits;
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use boomerang_core::{
     AccessScope, ClientId, Due, IdempotencyHash, InstantMs, ItemId, LabelHash, NamespaceId, Owner,
@@ -73,6 +74,9 @@ const TIMED_OUT: &str = "it has timed out";
 /// A step definition counts as at least this many bytes toward a log entry's size limit. The size
 /// limit thus also bounds the number of rows that the entry writes.
 const STEP_DEFINITION_BYTES_MIN: usize = 1024;
+/// What each nested schema adds to the size of a row. It is encoded in a few bytes, but takes over
+/// 600 in memory. With this, no row takes much more than eight times its size.
+const SCHEMA_BYTES: usize = 64;
 /// Maximum size of one chunk of step definitions.
 const LOAD_BYTES_MAX: usize = 256 * STEP_DEFINITION_BYTES_MIN;
 
@@ -111,7 +115,7 @@ pub enum RunRequest {
     Start(ItemId, Box<NewRun>),
     /// Adds the next chunk of step definitions to a run. The run starts when the last chunk
     /// arrives.
-    Load(ItemId, Vec<StepDefinitionRow>),
+    Load(ItemId, Arc<[StepDefinitionRow]>),
     /// Applies an action on behalf of a client. The caller has already checked the client's
     /// permission.
     Control(ItemId, ClientId, RunAction),
@@ -124,11 +128,11 @@ pub enum RunRequest {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct NewRun {
     pub spec: RunSpec,
-    pub head: HeadRow,
+    pub head: Arc<HeadRow>,
     pub input: Bytes,
     pub due: Due,
     /// The first chunk of step definitions.
-    pub step_definitions: Vec<StepDefinitionRow>,
+    pub step_definitions: Arc<[StepDefinitionRow]>,
     pub quotas: RunQuotas,
     /// The client's quota is exhausted. A duplicate still returns the existing run, but a new run
     /// is rejected.
@@ -291,13 +295,14 @@ fn charged_bytes(definition: &StepDefinitionRow) -> usize {
     definition.bytes.max(STEP_DEFINITION_BYTES_MIN)
 }
 
-/// A workflow definition split into chunks that each fit in a Raft log entry.
+/// A workflow definition split into chunks that each fit in a Raft log entry. The requests that
+/// start runs share its parts, which are many times as large in memory as they are when encoded.
 #[derive(Debug)]
 pub struct ChunkedDefinition {
-    pub head: HeadRow,
+    pub head: Arc<HeadRow>,
     /// Never empty. The first chunk is sent in [`RunRequest::Start`], and the rest in
     /// [`RunRequest::Load`].
-    pub chunks: Vec<Vec<StepDefinitionRow>>,
+    pub chunks: Vec<Arc<[StepDefinitionRow]>>,
     /// Whether any step waits for an external system to complete it with a step token.
     pub has_tokens: bool,
     /// Number of steps that can start a sub-workflow.
@@ -328,7 +333,8 @@ impl From<Graph> for ChunkedDefinition {
         let cleanup_timeout_ms =
             graph.head.timeout_ms.unwrap_or(CLEANUP_TIMEOUT_MS).max(attempt_ms.unwrap_or(0));
         let waits_for: Vec<u32> = graph.steps.iter().map(|step| step.waits_for).collect();
-        let head = HeadRow { bytes: encoded_bytes(&graph.head), head: graph.head };
+        let head_bytes = encoded_bytes(&graph.head) + graph.head.schemas() * SCHEMA_BYTES;
+        let head = Arc::new(HeadRow { bytes: head_bytes, head: graph.head });
         let mut chunks = Vec::new();
         let mut chunk = Vec::new();
         let mut chunk_bytes = head.bytes;
@@ -337,20 +343,21 @@ impl From<Graph> for ChunkedDefinition {
             let next_wait_for: Vec<u32> =
                 edges.next.iter().map(|next| waits_for[*next as usize]).collect();
             let definition = StepDefinitionRow {
-                bytes: encoded_bytes(&(&step, &edges, &next_wait_for)),
+                bytes: encoded_bytes(&(&step, &edges, &next_wait_for))
+                    + step.schemas() * SCHEMA_BYTES,
                 step,
                 edges,
                 next_wait_for,
             };
             if chunk_bytes + charged_bytes(&definition) > LOAD_BYTES_MAX {
-                chunks.push(std::mem::take(&mut chunk));
+                chunks.push(std::mem::take(&mut chunk).into());
                 chunk_bytes = 0;
             }
             chunk_bytes += charged_bytes(&definition);
             bytes += charged_bytes(&definition);
             chunk.push(definition);
         }
-        chunks.push(chunk);
+        chunks.push(chunk.into());
         Self { head, chunks, has_tokens, workflow_steps, fan_out_queues, cleanup_timeout_ms, bytes }
     }
 }

@@ -160,7 +160,7 @@ impl Shard<'_, '_> {
             return Ok(RunReply::Rejected(RunRejection::OverQuota));
         }
         driver.add_stored_bytes(head.bytes + input.len() + driver.spec.tags.bytes());
-        driver.put(Key::run_head, 0, &head);
+        driver.put(Key::run_head, 0, &*head);
         driver.put(Key::run_input, 0, &ValueRow(input));
         let replaced = driver.load(&step_definitions)?;
         replaced.map_or(Ok(RunReply::Done), |replaced| self.started_reply(id, false, replaced))

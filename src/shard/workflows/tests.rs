@@ -404,7 +404,7 @@ pub(crate) fn sample_log() -> Vec<Bytes> {
         shard.control(id, action);
         shard.run_until_idle(&[]);
     }
-    shard.request(RunRequest::Load(id, Vec::new()));
+    shard.request(RunRequest::Load(id, [].into()));
     shard.request(RunRequest::Prune(id));
     shard.start(&definition);
     let wide_run = shard

@@ -2365,9 +2365,10 @@ pub struct AttemptEnd {
     /// after a response with status 429. If the job has no concurrency key, only the job is
     /// delayed.
     pub scope: Option<ReleaseScope>,
-    /// Only with `suspend`: a branch of the handler has reached a step too late, so later attempts
-    /// must wait this long for it, up to a minute. A higher value than before wakes the job, even
-    /// if this lease has already suspended it.
+    /// Only with `suspend` or `fail`: a branch of the handler has reached a step too late, so later
+    /// attempts must wait this long for it, up to a minute. A higher value than before wakes a job
+    /// that waits for a step or its retry, even if this lease has already ended with one of these
+    /// outcomes.
     pub linger: Option<Span>,
     /// Result as any JSON value, up to 64 KiB.
     #[serde(default, deserialize_with = "keep_null")]

@@ -7000,9 +7000,9 @@ pub struct FinishJobRequest {
     /// a response with status 429. If the job has no concurrency key, only the job is delayed.
     #[prost(enumeration = "finish_job_request::Scope", tag = "11")]
     pub scope: i32,
-    /// Only with `SUSPEND`: a branch of the handler has reached a step too late, so later attempts
-    /// must wait this long for it, up to a minute. A higher value than before wakes the job, even if
-    /// this lease has already suspended it.
+    /// Only with `SUSPEND` or `FAIL`: a branch of the handler has reached a step too late, so later
+    /// attempts must wait this long for it, up to a minute. A higher value than before wakes a job that
+    /// waits for a step or its retry, even if this lease has already ended with one of these outcomes.
     #[prost(uint64, tag = "12")]
     pub linger_ms: u64,
 }

@@ -646,7 +646,14 @@ pub fn fill(store: &Store) {
     put(
         store,
         Key::slots(),
-        &SlotsRow { shards: 3, ranges, last_migration: 4, migration, rebalance_slots: Some(1_365) },
+        &SlotsRow {
+            shards: 3,
+            ranges,
+            last_migration: 4,
+            migration,
+            rebalance_slots: Some(1_365),
+            is_cancelled: false,
+        },
     );
     put(
         store,

@@ -288,12 +288,14 @@ fn index_keys(id: ItemId, job: &JobRow) -> Vec<Key> {
     if job.state.has_ended()
         && job.dead_letter_id.is_none()
         && job.pending_notifications == 0
+        && job.stopping_handler.is_none()
         && !job.has_pending_calls()
     {
         keys.push(Key::ended_job(GROUP, partition, job.number).into());
     }
     if job.state == JobState::Waiting
         && !job.is_follower
+        && job.stopping_handler.is_none()
         && job.suspension() != Suspension::Indefinite
     {
         let lane = job.flow().lane(&job.spec.handler, &job.spec.resources);

@@ -66,7 +66,7 @@ fn signal(id: ItemId, name: &str, idempotency_key: &str) -> JobRequest {
     JobRequest::Signal(id, AccessScope::Own(OWNER), signal)
 }
 
-fn finish(lease: Lease, report: Report) -> JobRequest {
+pub(super) fn finish(lease: Lease, report: Report) -> JobRequest {
     let finish = Finish {
         report,
         delay_ms: None,

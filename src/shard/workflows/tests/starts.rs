@@ -167,6 +167,29 @@ fn run_that_is_being_cancelled_absorbs_no_new_one() {
 }
 
 #[test]
+fn run_that_has_timed_out_absorbs_no_new_one() {
+    let mut shard = TestShard::default();
+    let steps = json!([{"id": "a", "sleep": "1h"}]);
+    let definition = json!({"timeout": "1m", "steps": steps, "finally": {"callback": URL}});
+    let keep = |new_run: &mut NewRun| with_key(new_run, OnConflict::Keep);
+    let first = shard.start_with(&definition, keep);
+    shard.now_ms += 60_000;
+    shard.control(first, RunAction::Pause(false));
+    assert_ne!(shard.start_with(&definition, keep), first);
+}
+
+#[test]
+fn size_of_a_start_counts_its_nested_schemas() {
+    let nested = (0..10).fold(json!({}), |inner, _| json!({"properties": {"a": inner}}));
+    let properties = BTreeMap::from_iter((0..100).map(|number| (format!("p{number}"), &nested)));
+    let steps = json!([{"id": "a", "sleep": "1h"}]);
+    let definition = json!({"input": {"properties": properties}, "steps": steps});
+    let start = TestShard::default().start_requests(&definition, |_| {}).remove(0);
+    // Each schema takes over 600 bytes in memory, and callers allow for a factor of eight.
+    assert!(8 * start.bytes() > 1_100 * 600, "{}", start.bytes());
+}
+
+#[test]
 fn follower_waits_for_its_predecessor() {
     let mut shard = TestShard::default();
     let definition = json!({"steps": [{"id": "a", "callback": URL, "payload": "{{input}}"}]});

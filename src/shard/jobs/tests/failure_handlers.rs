@@ -1,0 +1,57 @@
+//! Concentrates random requests on the jobs of one key and on their failure handlers.
+
+use super::steps::finish;
+use super::*;
+
+fn keyed_job(key: &str) -> NewJob {
+    let spec = JobSpec {
+        lease_ms: 20_000,
+        key: key.to_owned(),
+        failure_handler: "undo".to_owned(),
+        ..JobSpec::default()
+    };
+    let input = flow_control::input("work");
+    NewJob { spec, input, on_conflict: OnConflict::Replace, ..NewJob::default() }
+}
+
+#[test]
+fn failure_handlers_overlap_no_retry_and_no_next_job() {
+    for seed in rounds(10) {
+        let rng = &mut seed.rng();
+        let key = ["", "a"].choose(rng).unwrap();
+        let mut shard = TestShard::default();
+        shard.submit(keyed_job(key));
+        for _ in 0..60 {
+            let (handlers, jobs): (Vec<_>, Vec<_>) =
+                shard.jobs().into_iter().partition(|(_, job)| job.spec.failure_of.is_some());
+            let newest = jobs.iter().rev().take(1).chain(handlers.iter().rev().take(1));
+            let (id, job) = newest.choose(rng).unwrap();
+            let scope = AccessScope::Own(OWNER);
+            let request = match (rng.random_range(0..10), job.state, shard.leases.choose(rng)) {
+                (0, ..) => submission(keyed_job(key), 0),
+                (1..3, _, Some(lease)) => finish(*lease, Report::FailPermanently),
+                (_, JobState::Failed | JobState::Cancelled, _) => JobRequest::Retry(*id, scope),
+                (3..7, ..) if job.spec.failure_of.is_none() => {
+                    JobRequest::Cancel(*id, scope, client())
+                }
+                _ => JobRequest::Claim(shard.claim(vec![*id])),
+            };
+            shard.apply_and_check(1, request).unwrap();
+            shard.check_indexes();
+            shard.check_derived_rows().unwrap();
+        }
+    }
+}
+
+#[test]
+fn retry_of_a_cancelled_job_keeps_its_snooze() {
+    let (mut shard, id) = shard_with_leased_job(1);
+    let JobRequest::Finish(lease, release) = finish(shard.leases[0], Report::Release) else {
+        unreachable!()
+    };
+    shard.request(1, JobRequest::Finish(lease, Finish { delay_ms: Some(9_000), ..release }));
+    let due_ms = shard.jobs()[&id].due_ms;
+    shard.request(1, JobRequest::Cancel(id, AccessScope::Own(OWNER), client()));
+    shard.request(1, JobRequest::Retry(id, AccessScope::Own(OWNER)));
+    assert_eq!(shard.jobs()[&id].due_ms, due_ms);
+}
