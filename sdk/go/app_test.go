@@ -441,6 +441,50 @@ func TestLateStepRunsInNextAttempt(t *testing.T) {
 	contains(t, errorOf(job.Result(t.Context())), "it ran")
 }
 
+func TestLateStepWakesJobInBackoff(t *testing.T) {
+	hasRun := make(chan struct{}, 1)
+	job := startJob(t, Config{}, func(ctx context.Context) error {
+		isFirstAttempt := LeaseFromContext(ctx).Job().StepCount == 0
+		return firstError(ctx,
+			func(ctx context.Context) error {
+				return slowStep(ctx, "claim", RetryAfter(errors.New("busy"), time.Hour))
+			},
+			func(ctx context.Context) error {
+				if isFirstAttempt {
+					<-ctx.Done()
+				}
+				return errorOf(Step(ctx, "late", func(context.Context) (any, error) {
+					hasRun <- struct{}{}
+					return nil, nil
+				}))
+			},
+		)
+	})
+	<-hasRun
+	must(job.Cancel(t.Context()))
+}
+
+func TestOneRetryReopensAllConcurrentFailures(t *testing.T) {
+	var isUp atomic.Bool
+	var client atomic.Pointer[Client]
+	job := startJob(t, Config{}, func(ctx context.Context) error {
+		client.Store(LeaseFromContext(ctx).worker.client)
+		send := func(name string) func(context.Context) error {
+			return func(ctx context.Context) error {
+				if isUp.Load() {
+					return slowStep(ctx, name, nil)
+				}
+				return slowStep(ctx, name, Permanent(errors.New("down")))
+			}
+		}
+		return firstError(ctx, send("a"), send("b"), send("c"), send("d"))
+	})
+	contains(t, errorOf(job.Result(t.Context())), "down")
+	isUp.Store(true)
+	must(client.Load().RetryJob(t.Context(), job.ID))
+	must(job.Result(t.Context()))
+}
+
 func TestHandlerMayReturnBeforeSleepingGoroutine(t *testing.T) {
 	job := startJob(t, Config{}, func(ctx context.Context) error {
 		return errorOf(Step(ctx, "winner", func(context.Context) (any, error) {

@@ -332,6 +332,9 @@ func (l *Lease) finish(result Value, err error) {
 			outcome, end.Scope = "release", failure.release
 		} else {
 			outcome, end.Retryable = "fail", Ptr(!failure.permanent)
+			if !failure.permanent {
+				end.Linger = l.steps.report()
+			}
 		}
 		if panicked := new(PanicError); errors.As(err, &panicked) {
 			end.Stack = truncate(panicked.Stack, stackBytesMax)

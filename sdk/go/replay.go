@@ -8,7 +8,8 @@ package boomerang
 //
 //   - Retrying a failed job reopens a failed step, so that it runs again, unless the handler
 //     survived the failure: it recorded another step after seeing it. So a goroutine sees a failure
-//     only once the others are idle, and the failure that ends the job is recorded again.
+//     only once no other step runs or waits for its retry, and the failures that end the job are
+//     recorded again.
 //   - A goroutine that reaches a step after the suspension wakes the job and raises its linger: how
 //     long later attempts stay idle before they suspend.
 
@@ -83,6 +84,12 @@ type stepState struct {
 	deferredFailures []*JobStep
 	// The failures of earlier attempts that no goroutine has returned yet.
 	unseenFailures []*JobStep
+	// The failures that no fallback has followed. A step that comes after a goroutine has returned
+	// one may be the fallback for all of them.
+	unhandledFailures []*JobStep
+	hasSeenFailure    bool
+	// A goroutine has reached a step whose function a later attempt must run.
+	hasPendingRun bool
 	// The steps that a retry of the job has reopened, and that the handler has seen succeed.
 	recovered []*JobStep
 	// When a step last began or ended.
@@ -239,28 +246,24 @@ func (l *Lease) awaitOthers(
 	}
 	if isPending {
 		s.stepError = cmp.Or(s.stepError, open[0].err)
+		s.hasPendingRun = s.hasPendingRun || open[0].request.Kind == JobStepKindRun
+	} else {
+		if len(open) > 0 && open[0].err != nil {
+			s.lastErrors = append(s.lastErrors, truncate(open[0].err.Error(), errorBytesMax))
+		}
+		isPending, timeout = !l.awaitTurn(steps), forever
+	}
+	if isPending {
 		// ErrSuspended would stop the other goroutines' steps, and an errgroup would hide their
 		// errors.
 		linger := s.linger
 		if s.checkReplay() != nil {
 			linger = max(linger, replayLinger)
 		}
-		hasFailures := func() bool { return len(s.deferredFailures) > 0 }
+		hasFailures := func() bool { return len(s.deferredFailures) > 0 && !s.hasPendingRun }
 		if !l.waitUntilIdle(linger, hasFailures, timeout) {
 			return errStillBusy
 		}
-	} else {
-		last := slices.MaxFunc(steps, compareEnds)
-		s.deferredFailures = append(s.deferredFailures, last)
-		isLater := func() bool { return slices.MinFunc(s.deferredFailures, compareEnds) != last }
-		l.waitUntilIdle(0, isLater, forever)
-		s.deferredFailures = slices.DeleteFunc(s.deferredFailures, func(step *JobStep) bool {
-			return step == last
-		})
-		s.unseenFailures = slices.DeleteFunc(s.unseenFailures, func(step *JobStep) bool {
-			return slices.Contains(steps, step)
-		})
-		s.activeAt = time.Now()
 	}
 	if cause := context.Cause(l.handlerCtx); cause != nil {
 		s.interruption = cmp.Or(s.interruption, cause)
@@ -271,15 +274,40 @@ func (l *Lease) awaitOthers(
 		return context.Canceled
 	}
 	if !isPending {
-		if len(open) > 0 && open[0].err != nil {
-			s.lastErrors = append(s.lastErrors, truncate(open[0].err.Error(), errorBytesMax))
-		}
 		return nil
 	}
 	if s.suspension == nil && !s.closed {
 		s.suspension, s.suspendedAt = errStepPending, time.Now()
 	}
 	return ErrSuspended
+}
+
+// awaitTurn waits until the other goroutines are idle, and have seen the earlier failures. It
+// returns false if that takes another attempt. The caller must hold the mutex of the steps.
+func (l *Lease) awaitTurn(steps []*JobStep) bool {
+	s := &l.steps
+	last := slices.MaxFunc(steps, compareEnds)
+	s.deferredFailures = append(s.deferredFailures, last)
+	failures := slices.DeleteFunc(slices.Clone(steps), func(step *JobStep) bool {
+		return step.State != JobStepStateFailed
+	})
+	s.unhandledFailures = append(s.unhandledFailures, failures...)
+	isLater := func() bool {
+		return !s.hasPendingRun && slices.MinFunc(s.deferredFailures, compareEnds) != last
+	}
+	l.waitUntilIdle(0, isLater, forever)
+	if s.hasPendingRun {
+		return false
+	}
+	s.deferredFailures = slices.DeleteFunc(s.deferredFailures, func(step *JobStep) bool {
+		return step == last
+	})
+	s.unseenFailures = slices.DeleteFunc(s.unseenFailures, func(step *JobStep) bool {
+		return slices.Contains(steps, step)
+	})
+	s.hasSeenFailure = s.hasSeenFailure || len(failures) > 0
+	s.activeAt = time.Now()
+	return true
 }
 
 // followsUnseenFailure reports whether a sleep, wait or child was pending when another goroutine's
@@ -444,7 +472,7 @@ func (l *Lease) requestWakeup() {
 	}()
 }
 
-// report returns the linger for the report of a suspension.
+// report returns the linger for the report of a suspension or a failure.
 func (s *stepState) report() time.Duration {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -461,14 +489,10 @@ type storedFailure struct {
 func (f storedFailure) Unwrap() error { return f.error }
 
 // failedSteps returns the steps whose failures err wraps.
-func failedSteps(err error) (steps []*openStep) {
+func failedSteps(err error) (steps []*JobStep) {
 	switch err := err.(type) {
 	case storedFailure:
-		return []*openStep{{request: NewJobStep{
-			Kind:       err.step.Kind,
-			Name:       err.step.Name,
-			Occurrence: err.step.Occurrence,
-		}}}
+		return []*JobStep{err.step}
 	case interface{ Unwrap() error }:
 		return failedSteps(err.Unwrap())
 	case interface{ Unwrap() []error }:
@@ -479,10 +503,31 @@ func failedSteps(err error) (steps []*openStep) {
 	return steps
 }
 
-// reopenFailures records the failures in err again, so that a retry of the job reopens them.
+// reopenFailures records the failures that the handler has not survived again, so that a retry of
+// the job reopens them. The handler has returned err.
 func (l *Lease) reopenFailures(err error) {
-	if steps := failedSteps(err); len(steps) > 0 {
-		if err := l.record(steps, make([]*JobStep, 1)); err != nil {
+	steps := failedSteps(err)
+	s := &l.steps
+	s.mu.Lock()
+	hasFailed := s.suspension == nil && s.interruption == nil && l.handlerCtx.Err() == nil
+	// A stored step that this attempt has not reached may be the fallback for any failure.
+	for id := range s.stored {
+		hasFailed = hasFailed &&
+			(id.kind == JobStepKindWait || id.occurrence <= s.uses[id.stepName])
+	}
+	for _, step := range s.unhandledFailures {
+		if hasFailed && !slices.Contains(steps, step) {
+			steps = append(steps, step)
+		}
+	}
+	s.mu.Unlock()
+	var open []*openStep
+	for _, step := range steps {
+		request := NewJobStep{Kind: step.Kind, Name: step.Name, Occurrence: step.Occurrence}
+		open = append(open, &openStep{request: request})
+	}
+	if len(open) > 0 {
+		if err := l.record(open, make([]*JobStep, 1)); err != nil {
 			l.warn("job request failed", "request", "steps", "error", err)
 		}
 	}
@@ -527,6 +572,9 @@ func (l *Lease) begin(key stepName, count int) (steps []*JobStep, open []*openSt
 		s.uses = map[stepName]int{}
 		s.inFlight = map[stepName]bool{}
 		s.idle = make(signal, 1)
+	}
+	if s.hasSeenFailure {
+		s.unhandledFailures, s.hasSeenFailure = nil, false
 	}
 	steps = make([]*JobStep, count)
 	for i := range steps {
@@ -618,7 +666,7 @@ func (l *Lease) settle(err error) error {
 
 // checkReplay fails a job on a test node if this attempt has taken another path than the last.
 func (s *stepState) checkReplay() error {
-	if !s.replays {
+	if !s.replays || s.hasPendingRun && len(s.deferredFailures) > 0 {
 		return nil
 	}
 	for _, step := range s.stored {

@@ -77,6 +77,29 @@ class Generator:
     def fallible(self, depth: int) -> list[Action]:
         return [*self.program(depth + 1)[: self.random.randint(0, 1)], self.failing_step()]
 
+    def failing_fan_out(self) -> Action:
+        """Catches the first failure, without waiting for a branch whose step is retried."""
+        retried = [self.step(fails=self.random.randint(1, 2)), self.step()]
+        branches = [retried, [self.failing_step()], [self.failing_step()]]
+        self.random.shuffle(branches)
+        fan_out = {"branches": branches, "fails_fast": True}
+        return {"try": [fan_out], "catch": [self.step()], "hides_error": True}
+
+    def wide_fan_out(self) -> list[Action]:
+        """Branches whose steps end at about the same time, with failures and sleeps between."""
+
+        def pause() -> Action:
+            return {"sleep": self.name(), "ms": self.random.choice([0, 30])}
+
+        def fallback() -> Action:
+            return {"try": [self.step(fails=ALWAYS, attempts=1)], "catch": [pause()]}
+
+        parts = [lambda: self.step(fails=0), pause, fallback]
+        branches = [
+            [part() for part in self.random.choices(parts, [3, 2, 1], k=3)] for _ in range(4)
+        ]
+        return [{"branches": branches}, {"sleep": self.name(), "ms": 30}, self.step(fails=0)]
+
     def actions(self, depth: int) -> list[Action]:
         kinds = ["step", "step", "sleep", "timeout", "signal", "loop", "retry_loop"]
         if depth < 2:
@@ -134,6 +157,10 @@ class Model:
         self.seed = seed
         generator = Generator(seed)
         self.program = generator.program()
+        if seed % 4 == 1:
+            self.program.append(generator.failing_fan_out())
+        if seed % 4 == 3:
+            self.program += generator.wide_fan_out()
         # Some programs end with a failure that nothing catches.
         if seed % 8 == 0:
             self.program.append(generator.failing_step())
@@ -164,19 +191,24 @@ class Model:
             try:
                 return self.run(action["try"], ended, is_main)
             except Failed as error:
-                return [f"caught {error}", self.run(action["catch"], ended, is_main)]
+                # Any of several branches may fail first.
+                caught = "caught" if "hides_error" in action else f"caught {error}"
+                return [caught, self.run(action["catch"], ended, is_main)]
         if "wait" in action:
             return None if "ms" in action else action["wait"]
         if bodies := action.get("children") or action.get("branches"):
             before = set(ended)
             results = []
+            failure = None
             for body in bodies:
                 own = set(before)
-                with suppress(Failed):
+                try:
                     results.append(self.run(body, own))
+                except Failed as error:
+                    failure = error
                 ended |= own
-            if len(results) < len(bodies):
-                raise Failed(action["call"])
+            if failure:
+                raise Failed(action.get("call", failure))
             return results
         return None
 
@@ -201,6 +233,15 @@ class Run:
     is_interrupted: bool = False
     is_retried: bool = False
     outcome: Any = None
+    orders: dict[str, list[str]] = field(default_factory=dict)
+    """For each job, the longest list of outcomes that its handler has seen."""
+    reordering: Optional[str] = None
+
+    def check_order(self, job: str, seen: list[str]) -> None:
+        shorter, longer = sorted([self.orders.get(job, []), seen], key=len)
+        if longer[: len(shorter)] != shorter:
+            self.reordering = f"its attempts saw the outcomes {shorter} and {longer}"
+        self.orders[job] = longer
 
     def violation(self) -> Optional[str]:
         model = self.model
@@ -212,6 +253,8 @@ class Run:
             return f"it has skipped or added the steps {sorted(different)}"
         if self.point and not (self.is_retried if self.way == "fail" else self.is_interrupted):
             return "it was never interrupted"
+        if self.reordering:
+            return self.reordering
         ended: set[str] = set()
         for key in self.calls:
             if key in ended:
@@ -345,6 +388,7 @@ class Batch:
         step = run.model.steps.get(key, {"fails": 0})
         self.progress_at = time.monotonic()
         run.calls.append(key)
+        run.check_order(call["job"], call.get("seen", []))
         # A card that was declined works after a manual retry, so that a reopened failure shows.
         works_again = (
             run.is_retried
@@ -452,6 +496,8 @@ class Batch:
         error = job.get("failure", {}).get("error", "")
         if not run.is_retried and (job["state"] == "cancelled" or "crashed" in error):
             run.is_retried = True
+            # The retry reopens steps, which then end later.
+            run.orders.clear()
             self.node.call("POST", f"jobs/{run.job}/retry")
             return False
         if job["state"] == "succeeded":

@@ -44,6 +44,14 @@ class Attempt:
         self.ctx = ctx
         self.run = run
         self.crashes = False
+        # The outcomes of an async handler in order, until a pause makes that depend on timing.
+        self.seen: list[str] = []
+        self.has_paused = False
+
+    def see(self, action: Action) -> None:
+        if not self.has_paused:
+            names = (action.get(field) for field in ("key", "sleep", "wait", "call"))
+            self.seen.append(next(name for name in names if name))
 
     def request(self, action: Action) -> Future[Any]:
         with output_lock:
@@ -57,6 +65,7 @@ class Attempt:
                         "key": action["key"],
                         "job": self.ctx.job.id,
                         "token": self.ctx.token,
+                        "seen": self.seen,
                     }
                 ),
                 flush=True,
@@ -95,9 +104,11 @@ class Attempt:
             raise JobFailure("crashed", permanent=True)
         return outcome.payload if "wait" in action and outcome else outcome
 
-    def caught(self, error: Exception) -> str:
+    def caught(self, action: Action, error: Exception) -> str:
         if self.crashes:
             raise error
+        if "hides_error" in action and isinstance(error, StepFailed):
+            return "caught"
         return f"caught {error.name if isinstance(error, StepFailed) else repr(error)}"
 
 
@@ -116,7 +127,7 @@ def serve() -> None:
             try:
                 return run(attempt, action["try"])
             except Exception as error:
-                return [attempt.caught(error), run(attempt, action["catch"])]
+                return [attempt.caught(action, error), run(attempt, action["catch"])]
         if "branches" in action:
             with ThreadPoolExecutor(len(action["branches"])) as threads:
                 futures = [threads.submit(run, attempt, branch) for branch in action["branches"]]
@@ -153,12 +164,19 @@ async def serve_async() -> None:
             try:
                 return await run(attempt, action["try"])
             except Exception as error:
-                return [attempt.caught(error), await run(attempt, action["catch"])]
+                return [attempt.caught(action, error), await run(attempt, action["catch"])]
         if "branches" in action:
             return await asyncio.gather(*(run(attempt, branch) for branch in action["branches"]))
         if "pause" in action:
+            attempt.has_paused = True
             return await asyncio.sleep(action["pause"] / 1_000)
-        return attempt.value(action, await attempt.start(action, program, function))
+        try:
+            outcome = await attempt.start(action, program, function)
+        except StepFailed:
+            attempt.see(action)
+            raise
+        attempt.see(action)
+        return attempt.value(action, outcome)
 
     worker = app.async_worker(**OPTIONS)
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, worker.stop, "0s")

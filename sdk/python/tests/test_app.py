@@ -624,6 +624,49 @@ def test_backoff_does_not_delay_another_branch(dev: DevNode, queue: str) -> None
         handle.cancel()
 
 
+def test_late_branch_wakes_a_job_in_backoff(dev: DevNode, queue: str) -> None:
+    has_run = threading.Event()
+    branches: list[asyncio.Task[None]] = []
+
+    def busy() -> None:
+        raise JobFailure("busy", delay="1d")
+
+    async def handler(ctx: AsyncContext, _: None) -> None:
+        async def late() -> None:
+            await asyncio.sleep(0.3)
+            await ctx.step("late", has_run.set)
+
+        branches.append(asyncio.create_task(late()))
+        await asyncio.gather(ctx.step("claim", busy), branches[-1])
+
+    app = App()
+    job = app.job(queue=queue)(handler)
+    with dev.serve(app):
+        handle = job.enqueue(None)
+        assert has_run.wait(60)
+        handle.cancel()
+
+
+def test_one_retry_reopens_all_concurrent_failures(dev: DevNode, queue: str) -> None:
+    is_up = threading.Event()
+
+    def send() -> None:
+        if not is_up.is_set():
+            raise JobFailure("down", permanent=True)
+
+    async def handler(ctx: AsyncContext, _: None) -> None:
+        await asyncio.gather(*(ctx.step(name, send) for name in "abcd"))
+
+    app = App()
+    job = app.job(queue=queue)(handler)
+    with dev.serve(app):
+        handle = job.enqueue(None)
+        assert "down" in error_of(handle)
+        is_up.set()
+        dev.client.retry_job(handle.id)
+        handle.result(timeout="1m")
+
+
 def test_missing_await_fails_the_job(dev: DevNode, queue: str) -> None:
     async def handler(ctx: AsyncContext, _: None) -> None:
         ctx.sleep("14d").close()

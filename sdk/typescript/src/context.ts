@@ -308,14 +308,22 @@ class StepPromise<T> extends Promise<T> {
 /** When a call has ended: the sequence of its last step, and that step's position. */
 type EndOrder = readonly [sequence: number, position: number];
 
-/** A call that has its outcome. `settle` is absent while the outcome is being decoded. */
+/**
+ * A call's place in the order of outcomes. `settle` is absent while the outcome is being decoded,
+ * or while it is being recorded. In that case, `order` is the earliest that the outcome can have.
+ */
 interface EndedCall {
   readonly order: EndOrder;
   settle?: () => void;
 }
 
+/** A call whose outcome has a failure, or comes after one that the handler has not seen. */
+interface DeferredCall extends Required<EndedCall> {
+  readonly promise: StepPromise<any>;
+}
+
 /** Keeps `calls` sorted. */
-function insertInOrder(calls: EndedCall[], call: EndedCall): void {
+function insertInOrder<Call extends EndedCall>(calls: Call[], call: Call): void {
   const [sequence, position] = call.order;
   let index = calls.length;
   for (; index > 0; index -= 1) {
@@ -355,11 +363,22 @@ export class Attempt implements JobContext {
   #activeCalls = 0;
   readonly #pendingCalls: StepPromise<any>[] = [];
   readonly #failedCalls: { promise: StepPromise<any>; error: unknown }[] = [];
-  /** Active calls that have their outcomes, in order. One of them settles per turn. */
+  /** Active calls, in the order of their outcomes. One of them settles per turn. */
   readonly #endedCalls: EndedCall[] = [];
+  /** The entry in `#endedCalls` of each call that is being recorded, by one of its steps. */
+  readonly #placeholders = new Map<StepId, EndedCall>();
+  #latestSequence = 0;
   #isTurnScheduled = false;
-  /** The calls that have a stored failure, in order. They settle when no call is active. */
-  readonly #deferredFailures: EndedCall[] = [];
+  /** In order. They settle when no call is active, and no step waits for its retry. */
+  readonly #deferredFailures: DeferredCall[] = [];
+  /** Whether the handler has reached a step whose function a later attempt must run. */
+  #hasPendingRun = false;
+  /**
+   * The failures that no fallback has followed. A step that comes after the handler has seen one
+   * may be the fallback for all of them, as after `Promise.all`.
+   */
+  #unhandledFailures: StepId[] = [];
+  #hasSeenFailure = false;
 
   // Suspension.
   #suspensionTimer: ReturnType<typeof setTimeout> | undefined;
@@ -419,6 +438,7 @@ export class Attempt implements JobContext {
       const isDue = !this.#outcome(id) && !this.#stored.get(keyOf(id))?.inBackoff;
       const executed = isDue ? await this.#execute(id, run, options) : undefined;
       const step = this.#outcome(id);
+      this.#hasPendingRun ||= !step;
       if (!step) return PENDING;
       if (step.state !== "failed") {
         const json = executed
@@ -491,10 +511,8 @@ export class Attempt implements JobContext {
     }
     this.#hasStartedCleanUp = true;
     if (this.#cleanUps.length) await this.#cleanUp();
-    const stepsToReopen =
-      thrown?.error instanceof Error &&
-      (failedSteps.get(thrown.error) ?? failedSteps.get(thrown.error.cause as Error));
-    if (stepsToReopen && !this.#fatalError)
+    const stepsToReopen = thrown && !this.#fatalError ? this.#stepsToReopen(thrown.error) : [];
+    if (stepsToReopen.length)
       await this.#record(
         stepsToReopen[0]!,
         stepsToReopen.map((id) => JSON.stringify(id)),
@@ -510,6 +528,21 @@ export class Attempt implements JobContext {
     } finally {
       for (const error of this.#thrownBySteps) this.#lease.warn("step failed", error);
     }
+  }
+
+  /** The failures that the handler, which has thrown `error`, has not survived. */
+  #stepsToReopen(error: unknown): StepId[] {
+    const thrown =
+      error instanceof Error && (failedSteps.get(error) ?? failedSteps.get(error.cause as Error));
+    // A stored step that this attempt has not reached may be the fallback for any failure.
+    const hasReplayedAll = () =>
+      [...this.#stored.values()].every(
+        (step) => step.kind === "wait" || this.#numbering.hasReached(step),
+      );
+    const hasFailed = this.#ending === "threw" && !this.stopped && !(error instanceof JobRelease);
+    const others = hasFailed && hasReplayedAll() ? this.#unhandledFailures : [];
+    const ids = [...(thrown || []), ...others];
+    return [...new Map(ids.map((id) => [keyOf(id), id])).values()];
   }
 
   /** Throws the attempt's outcome, unless the job is complete. `thrown` is the handler's error. */
@@ -533,7 +566,8 @@ export class Attempt implements JobContext {
 
   /** On a test node, a stored step that this attempt has not reached. */
   #unreachedStep(): JobStep | undefined {
-    if (!this.#lease.replays) return undefined;
+    if (!this.#lease.replays || (this.#hasPendingRun && this.#deferredFailures.length))
+      return undefined;
     return [...this.#stored.values()].find(
       (step) => step.kind === "run" && !this.#numbering.hasReached(step),
     );
@@ -576,16 +610,19 @@ export class Attempt implements JobContext {
     const end = (settlePromise?: () => void) => {
       const call: EndedCall = replayed ?? { order: this.#endOrder(ids) };
       if (!replayed) insertInOrder(this.#endedCalls, call);
+      for (const id of ids) this.#removePlaceholder(id);
       const settle = () => {
         markSettled();
         this.#noteRecovered(ids);
+        this.#hasSeenFailure ||= failures.length > 0;
         settlePromise!();
       };
       // Without `settlePromise`, the branch never continues.
       call.settle = () => {
         if (!settlePromise) return;
+        this.#unhandledFailures.push(...failures);
         if (failures.length || this.#endsAfterDeferredFailure(ids, call.order))
-          insertInOrder(this.#deferredFailures, { order: call.order, settle });
+          insertInOrder(this.#deferredFailures, { order: call.order, settle, promise });
         else settle();
       };
       if (this.#activeCalls === 1) this.#settleNextCall();
@@ -609,6 +646,12 @@ export class Attempt implements JobContext {
       },
     );
     return promise;
+  }
+
+  #removePlaceholder(id: StepId): void {
+    const placeholder = this.#placeholders.get(id);
+    if (placeholder) this.#endedCalls.splice(this.#endedCalls.indexOf(placeholder), 1);
+    this.#placeholders.delete(id);
   }
 
   /** Branches continue in separate turns, so that `StepNumbering` can tell them apart. */
@@ -652,6 +695,7 @@ export class Attempt implements JobContext {
   #remember(step: JobStep): void {
     const key = keyOf(step);
     this.#stored.set(key, step);
+    this.#latestSequence = Math.max(this.#latestSequence, step.sequence ?? 0);
     if (!this.#positions.has(key)) this.#positions.set(key, this.#positions.size);
   }
 
@@ -698,16 +742,19 @@ export class Attempt implements JobContext {
   readonly #scheduleSuspension = (): void => {
     clearTimeout(this.#suspensionTimer);
     if (this.#ending || (this.#activeCalls && platform.scope)) return;
-    if (!this.#deferredFailures.length && !this.#pendingCalls.some(({ isAwaited }) => isAwaited))
-      return;
+    const hasFailureToShow = this.#deferredFailures.length > 0 && !this.#hasPendingRun;
+    const isBlocked =
+      this.#pendingCalls.some(({ isAwaited }) => isAwaited) ||
+      this.#deferredFailures.some(({ promise }) => promise.isAwaited);
+    if (!hasFailureToShow && !isBlocked) return;
     const onIdle = () => {
       if (this.#activeCalls)
         return this.#lease.warn(
           "a step is still running; " +
             "if it contains a sleep, wait or call, it never ends, so move that out",
         );
-      if (this.#deferredFailures.length) {
-        this.#deferredFailures.shift()!.settle!();
+      if (hasFailureToShow) {
+        this.#deferredFailures.shift()!.settle();
         return this.#scheduleSuspension();
       }
       this.#ending = "suspended";
@@ -720,7 +767,7 @@ export class Attempt implements JobContext {
     // The timer lets the branches whose steps have just ended start their next ones.
     this.#suspensionTimer = setTimeout(
       onIdle,
-      this.#activeCalls ? NESTING_WARNING_MS : this.#deferredFailures.length ? 0 : lingerMs,
+      this.#activeCalls ? NESTING_WARNING_MS : hasFailureToShow ? 0 : lingerMs,
     );
   };
 
@@ -764,6 +811,8 @@ export class Attempt implements JobContext {
     }
     const id = { kind, name, occurrence };
     this.#idsOfNewestCall.push(id);
+    if (this.#hasSeenFailure) this.#unhandledFailures = [];
+    this.#hasSeenFailure = false;
     return id;
   }
 
@@ -930,6 +979,12 @@ export class Attempt implements JobContext {
 
   /** Records encoded steps in one request. Errors name the step `id`. */
   async #record(id: StepId, steps: string[]): Promise<void> {
+    // Responses can overtake each other, so outcomes that arrive meanwhile wait for this one.
+    if (!this.#placeholders.has(id)) {
+      const placeholder = { order: [this.#latestSequence, Number.MAX_SAFE_INTEGER] as const };
+      this.#placeholders.set(id, placeholder);
+      insertInOrder(this.#endedCalls, placeholder);
+    }
     try {
       for (const step of await this.#lease.recordSteps(steps)) this.#remember(step);
     } catch (error) {

@@ -140,7 +140,7 @@ export class ActiveLease implements Lease {
   #heartbeatAt: number;
   /** Progress that the server has not acknowledged yet, encoded as request fields. */
   #progress: object | undefined;
-  /** Set by `wake`: the fields of a `suspend` request that make the job due again at once. */
+  /** Set by `wake`: the fields of a report that make the job due again at once. */
   #wakeup: object | undefined;
   /** The handler's outcome, once it has been queued. */
   #report: Report | undefined;
@@ -376,7 +376,7 @@ export class ActiveLease implements Lease {
       token: this.token,
       log_tail: this.#log?.tail,
       ...report.fields,
-      ...(report.outcome === "suspend" && this.#wakeup),
+      ...((report.outcome === "suspend" || report.outcome === "fail") && this.#wakeup),
     };
     this.#report = report;
     this.#context.report({

@@ -147,6 +147,34 @@ test("a branch that is late for the suspension wakes the job", async (t) => {
   await job.cancel();
 });
 
+test("a late branch wakes a job whose step waits for its retry", async (t) => {
+  let reachStep = () => {};
+  const gate = new Promise<void>((resolve) => (reachStep = resolve));
+  const busy = () => Promise.reject(new JobFailure("busy", { delay: "1d" }));
+  const job = await setUp(t).run(({ step }) =>
+    Promise.all([step("claim", busy), gate.then(() => step("late", () => 1))]),
+  );
+  await eventually(async () => (await job.get()).lastAttempt?.state === "failed");
+  reachStep();
+  await eventually(async () => (await job.get()).stepCount === 2);
+  await job.cancel();
+});
+
+test("one retry reopens all concurrent failures", async (t) => {
+  let isDown = true;
+  const job = await setUp(t).run(({ step }) =>
+    Promise.all(
+      ["a", "b", "c", "d"].map((name) =>
+        step(name, () => assert(!isDown, "down"), { retry: { attempts: 1 } }),
+      ),
+    ),
+  );
+  await assert.rejects(job.result(), /down/);
+  isDown = false;
+  await node.client.retryJob(job.id);
+  await job.result();
+});
+
 test("deferred functions run at a suspension and at the end, last one first", async (t) => {
   const released: string[] = [];
   const job = await setUp(t).run(async ({ defer, sleep }) => {

@@ -24,6 +24,9 @@ const program = defineJob<{ run: number; actions: any[] }, unknown[]>("program")
 
 class Attempt {
   #crashes = false;
+  /** The outcomes in order, until a pause makes that depend on timing. */
+  readonly #seen: string[] = [];
+  #hasPaused = false;
 
   constructor(
     private readonly context: JobContext,
@@ -33,7 +36,12 @@ class Attempt {
   async run(actions: any[]): Promise<unknown[]> {
     const values = [];
     for (const action of actions) {
-      values.push((await this.#perform(action)) ?? null);
+      try {
+        values.push((await this.#perform(action)) ?? null);
+      } finally {
+        const name = action.key ?? action.sleep ?? action.wait ?? action.call;
+        if (name && !this.#hasPaused) this.#seen.push(name);
+      }
       if (this.#crashes) throw new JobFailure("crashed", { permanent: true });
     }
     return values;
@@ -46,6 +54,8 @@ class Attempt {
         return await this.run(action.try);
       } catch (error) {
         if (this.#crashes) throw error;
+        if (action.hides_error && error instanceof StepFailed)
+          return ["caught", await this.run(action.catch)];
         return [
           `caught ${error instanceof StepFailed ? error.step : error}`,
           await this.run(action.catch),
@@ -53,9 +63,9 @@ class Attempt {
       }
     }
     if (action.branches) {
-      const results = await Promise.allSettled(
-        action.branches.map((branch: any[]) => this.run(branch)),
-      );
+      const branches = action.branches.map((branch: any[]) => this.run(branch));
+      if (action.fails_fast) return Promise.all(branches);
+      const results = await Promise.allSettled(branches);
       return results.map((result) => (result.status === "fulfilled" ? result.value : "rejected"));
     }
     if (action.step)
@@ -74,6 +84,7 @@ class Attempt {
         timeout: context.job.timeout,
       });
     }
+    this.#hasPaused = true;
     return sleep(action.pause);
   }
 
@@ -86,6 +97,7 @@ class Attempt {
         key,
         job: this.context.job.id,
         token: this.context.token,
+        seen: this.#seen,
       }),
     );
     const { fails, crashes } = await new Promise<Response>((resolve) => responses.set(id, resolve));

@@ -18,21 +18,23 @@ import (
 )
 
 type action struct {
-	Step      string     `json:"step,omitzero"`
-	Key       string     `json:"key,omitzero"`
-	Fails     int        `json:"fails,omitzero"`
-	Signals   string     `json:"signals,omitzero"`
-	Attempts  int        `json:"attempts,omitzero"`
-	Permanent bool       `json:"permanent,omitzero"`
-	Sleep     string     `json:"sleep,omitzero"`
-	Wait      string     `json:"wait,omitzero"`
-	MS        int        `json:"ms,omitzero"`
-	Pause     int        `json:"pause,omitzero"`
-	Try       []action   `json:"try,omitzero"`
-	Catch     []action   `json:"catch,omitzero"`
-	Call      string     `json:"call,omitzero"`
-	Children  [][]action `json:"children,omitzero"`
-	Branches  [][]action `json:"branches,omitzero"`
+	Step       string     `json:"step,omitzero"`
+	Key        string     `json:"key,omitzero"`
+	Fails      int        `json:"fails,omitzero"`
+	Signals    string     `json:"signals,omitzero"`
+	Attempts   int        `json:"attempts,omitzero"`
+	Permanent  bool       `json:"permanent,omitzero"`
+	Sleep      string     `json:"sleep,omitzero"`
+	Wait       string     `json:"wait,omitzero"`
+	MS         int        `json:"ms,omitzero"`
+	Pause      int        `json:"pause,omitzero"`
+	Try        []action   `json:"try,omitzero"`
+	Catch      []action   `json:"catch,omitzero"`
+	Call       string     `json:"call,omitzero"`
+	Children   [][]action `json:"children,omitzero"`
+	Branches   [][]action `json:"branches,omitzero"`
+	FailsFast  bool       `json:"fails_fast,omitzero"`
+	HidesError bool       `json:"hides_error,omitzero"`
 }
 
 type payload struct {
@@ -83,19 +85,31 @@ func (a *attempt) perform(ctx context.Context, action action) (any, error) {
 		_, name, _ := strings.Cut(err.Error(), `"`)
 		name, _, _ = strings.Cut(name, `"`)
 		values, err = a.run(ctx, action.Catch)
+		if action.HidesError {
+			return []any{"caught", values}, err
+		}
 		return []any{"caught " + name, values}, err
 	case action.Branches != nil:
 		values := make([]any, len(action.Branches))
 		errs := make([]error, len(action.Branches))
 		var group sync.WaitGroup
+		ctx, cancel := context.WithCancelCause(ctx)
+		defer cancel(nil)
 		for i, branch := range action.Branches {
 			group.Add(1)
 			go func() {
 				defer group.Done()
 				values[i], errs[i] = a.run(ctx, branch)
+				if action.FailsFast && errs[i] != nil {
+					cancel(errs[i])
+				}
 			}()
 		}
 		group.Wait()
+		if action.FailsFast {
+			// As an errgroup does.
+			return values, context.Cause(ctx)
+		}
 		return values, errors.Join(errs...)
 	case action.Step != "":
 		var retry *boomerang.RetryPolicy

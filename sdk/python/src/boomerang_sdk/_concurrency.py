@@ -25,6 +25,9 @@ from functools import partial
 from typing import Any, Callable, Coroutine, Optional
 
 _IDLE_THREAD_SECONDS = 10.0
+# How many iterations of the event loop a branch has to reach its next step before another branch
+# continues. Each `gather` or task on the way takes one or two.
+_TURN_ITERATIONS = 10
 _WAITING_MODULES = {
     "asyncio.locks",
     "asyncio.queues",
@@ -266,8 +269,12 @@ class AsyncTurns:
         self._tickets: list[tuple[Any, int]] = []
         self._numbers = itertools.count()
         self._waiters: dict[tuple[Any, int], asyncio.Future[None]] = {}
+        self._has_branches = False
+        # The iterations of the event loop until the next turn, or 0 if none is scheduled.
+        self._countdown = 0
 
     def reserve(self, key: Any) -> Any:
+        self._has_branches |= bool(self._tickets)
         ticket = key, next(self._numbers)
         bisect.insort(self._tickets, ticket)
         return ticket
@@ -284,13 +291,17 @@ class AsyncTurns:
 
     def _wake_first_soon(self) -> None:
         """Runs after the tasks that are ready, which may reserve lower keys."""
-
-        def wake_first() -> None:
-            if self._tickets and (waiter := self._waiters.get(self._tickets[0])):
-                resolve(waiter)
-
         if self._waiters:
-            asyncio.get_running_loop().call_soon(wake_first)
+            if not self._countdown:
+                asyncio.get_running_loop().call_soon(self._count_down)
+            self._countdown = _TURN_ITERATIONS if self._has_branches else 1
+
+    def _count_down(self) -> None:
+        self._countdown -= 1
+        if self._countdown:
+            asyncio.get_running_loop().call_soon(self._count_down)
+        elif self._tickets and (waiter := self._waiters.get(self._tickets[0])):
+            resolve(waiter)
 
 
 class Promise:

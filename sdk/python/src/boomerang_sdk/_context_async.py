@@ -5,8 +5,9 @@ step, it gets `Suspended`, and the attempt ends whatever the handler does then. 
 handler, or a thread or task that it starts. Two rules of docs/reference/job-steps.md apply:
 
 - Retrying a failed job reopens a failed step, so that it runs again, unless the handler survived
-  the failure: it recorded another step after seeing it. So a branch sees a failure only once the
-  other branches are idle, and the failure that ends the job is recorded again, which reopens it.
+  the failure: it recorded another step after seeing it. So a branch sees a failure only once no
+  other step runs or waits for its retry, and the failures that end the job are recorded again,
+  which reopens them.
 - A branch that reaches a step after the suspension wakes the job and raises its `linger`: how long
   later attempts stay idle before they suspend.
 """
@@ -191,6 +192,11 @@ class AsyncContext(AsyncSteps):
         self._positions: dict[tuple[str, str, int], int] = {}
         # The stored failures that no branch has raised in this attempt.
         self._unseen_failures: set[tuple[str, str, int]] = set()
+        # The failures that no fallback has followed. A step that comes after the handler has seen
+        # one may be the fallback for all of them, as after `gather`.
+        self._unhandled_failures: set[tuple[str, str, int]] = set()
+        self._has_seen_failure = False
+        self._latest_sequence = 0
         self._remember(lease._claim.get("steps", []))
         # The attempt's number, as it counts against the job's retry policy.
         self._attempt = self.job.attempt
@@ -202,6 +208,8 @@ class AsyncContext(AsyncSteps):
         self._turns = AsyncTurns()
         # The `_end_order` of each branch that has a failure to raise once the others are idle.
         self._deferred_failures: list[tuple[int, int]] = []
+        # Whether a branch has reached a step whose function a later attempt must run.
+        self._has_pending_run = False
         # The steps that a retry of the job has reopened, and that have succeeded since.
         self._recovered: list[_Step] = []
         # Increases whenever a branch makes progress.
@@ -374,49 +382,87 @@ class AsyncContext(AsyncSteps):
                 if self._app._codec is not None and error is None:
                     outcome["result"] = await self._encode_patiently(step, outcome["result"])
                 await self._record([{**step, **outcome}])
-                if self._step_error is None and self._is_unfinished(step):
-                    self._step_error = error
+                if self._is_unfinished(step):
+                    self._has_pending_run = True
+                    self._step_error = error if self._step_error is None else self._step_error
                 # To store a blocking function's result, the task may have ignored its cancellation.
                 if AsyncBridge.IS_ASYNC and self.stopped:
                     self.check()
                 if cancelled:
                     raise cancelled[0]
         stored = self._stored[_identity(step)]
-        if stored["state"] != "succeeded":
-            # A pending step does not return from this.
-            await self._outcomes([step])
-            if error is not None:
-                self._lease._logger.warning(
-                    "job %s: step %r failed for the last time",
-                    self.job.id,
-                    step["name"],
-                    exc_info=error,
-                )
-            raise StepFailed(stored) from error
-        return await self._in_turn([stored], partial(self._result_of, stored, result))
+        if stored["state"] == "succeeded":
+            return await self._in_turn([step], partial(self._result_of, stored, result))
+        if error is not None and stored["state"] == "failed":
+            self._lease._logger.warning(
+                "job %s: step %r failed for the last time",
+                self.job.id,
+                step["name"],
+                exc_info=error,
+            )
+
+        async def failure() -> StepFailed:
+            return StepFailed(stored)
+
+        raise await self._in_turn([step], failure) from error
 
     def _end_order(self, stored: list[_Step]) -> tuple[int, int]:
         """When the last of the steps was first seen to end, and its position among all steps."""
         ends = ((step["sequence"], self._positions[_identity(step)]) for step in stored)
         return max(ends, default=(0, 0))
 
-    async def _in_turn(self, stored: list[_Step], read: Callable[[], Awaitable[R]]) -> R:
-        """Returns the outcomes of concurrent branches in the order that they first had."""
-        self._recovered.extend(
-            step for step in stored if "previously_failed" in step and step["state"] == "succeeded"
-        )
-        if AsyncRuntime.current_task() == self._handler_task:
-            return await read()
-        ticket = self._turns.reserve(self._end_order(stored))
+    async def _in_turn(self, steps: list[_Step], read: Callable[[], Awaitable[R]]) -> R:
+        """Returns the outcomes of concurrent branches in the order that they first had.
+
+        Raises `Suspended` if one of the steps is pending.
+        """
+        stored = [self._stored[_identity(step)] for step in steps]
+        if any(step["state"] == "pending" for step in stored):
+            self._has_pending_run |= stored[0]["kind"] == "run"
+            await self._suspend()
+        order = self._end_order(stored)
+        failures = {_identity(step) for step in stored if step["state"] == "failed"}
+        ticket = self._turns.reserve(order)
         with self._state.lock:
             self._active_steps += 1
+            self._unhandled_failures |= failures
         try:
             outcome = await read()
             await self._turns.take(ticket)
-            return outcome
+            is_run = any(step["kind"] == "run" for step in stored)
+            is_deferred = bool(failures) or (not is_run and self._follows_unseen_failure(order))
+            if is_deferred:
+                with self._state.lock:
+                    self._deferred_failures.append(order)
         finally:
             self._turns.leave(ticket)
             self._leave_step()
+        if is_deferred:
+            await self._defer(order, failures)
+        self._recovered.extend(
+            step for step in stored if "previously_failed" in step and step["state"] == "succeeded"
+        )
+        return outcome
+
+    async def _defer(self, order: tuple[int, int], failures: set[tuple[str, str, int]]) -> None:
+        """Waits until the other branches are idle, and have seen the earlier failures."""
+
+        def is_busy() -> object:
+            is_later = min(self._deferred_failures) < order
+            return not self._has_pending_run and (self._active_steps or is_later)
+
+        try:
+            await self._until_idle(0, is_busy)
+        finally:
+            with self._state:
+                is_held = self._has_pending_run
+                if not is_held:
+                    self._deferred_failures.remove(order)
+                    self._unseen_failures -= failures
+                    self._has_seen_failure |= bool(failures)
+                    self._progress_count += 1
+        if is_held:
+            await self._suspend()
 
     async def _encode_patiently(self, step: _Step, result: Any) -> Any:
         """Retries the codec for one lease duration. A new attempt would repeat the effect."""
@@ -470,14 +516,14 @@ class AsyncContext(AsyncSteps):
                     else {"due" if isinstance(time, datetime) else "delay": time}
                 )
                 await self._record([{**step, **_requests.to_wire(arguments)}])
-        (stored,) = await self._outcomes([step])
+        stored = self._stored[_identity(step)]
 
         async def read() -> Any:
             if payload is None or stored["state"] == "timed_out":
                 return None
             return Signal(await self._result_of(stored, payload, "payload"))
 
-        return await self._in_turn([stored], read)
+        return await self._in_turn([step], read)
 
     async def _call(
         self,
@@ -515,7 +561,7 @@ class AsyncContext(AsyncSteps):
                     submit_async(self._app, children, record, encode) if children else record([])
                 )
 
-        outcomes = await self._outcomes([step for step, _ in calls])
+        outcomes = [self._stored[_identity(step)] for step, _ in calls]
 
         async def results() -> list[Any]:
             return [
@@ -603,6 +649,9 @@ class AsyncContext(AsyncSteps):
                     )
                 )
             self._uses[kind, name] = used + count, task
+            if self._has_seen_failure:
+                self._unhandled_failures.clear()
+                self._has_seen_failure = False
             self._unawaited.update((kind, name, used + 1 + index) for index in range(count))
             self._progress_count += 1
         return [
@@ -664,8 +713,9 @@ class AsyncContext(AsyncSteps):
         if lateness > _BRANCH_QUIET_SECONDS:
             seconds += 2 * self._linger
         linger = timedelta(seconds=seconds)
-        self._suspension.report[1]["linger"] = duration_to_wire(linger, "linger")
-        if self._is_closed and self._step_error is None:
+        self._lease._wakeup = {"linger": duration_to_wire(linger, "linger")}
+        self._suspension.report[1].update(self._lease._wakeup)
+        if self._is_closed:
             AsyncBackground(self._wake)
 
     async def _wake(self) -> None:
@@ -688,33 +738,15 @@ class AsyncContext(AsyncSteps):
         stored = self._stored.get(_identity(step))
         return stored is not None and not stored.get("error")
 
-    async def _outcomes(self, steps: list[_Step]) -> list[_Step]:
-        """Returns the stored steps, or raises `Suspended` if one is pending."""
-        stored = [self._stored[_identity(step)] for step in steps]
-        if any(step["state"] == "pending" for step in stored):
-            linger = max(self._linger, _REPLAY_LINGER_SECONDS if self._unreached_step() else 0)
-            await self._until_all_wait(linger)
-            with self._state:
-                self._check()
-                if not self._is_closed:
-                    self._suspended_at = self._suspended_at or monotonic()
-                self._suspended_tasks.add(AsyncRuntime.current_task())
-            raise self._suspension
-        order = self._end_order(stored)
-        if any(step["state"] == "failed" for step in stored) or self._follows_unseen_failure(order):
-            # The earliest failure goes first, so that every attempt sees the same order.
-            with self._state.lock:
-                self._deferred_failures.append(order)
-            try:
-                await self._until_idle(
-                    0, lambda: self._active_steps or min(self._deferred_failures) < order
-                )
-            finally:
-                with self._state:
-                    self._deferred_failures.remove(order)
-                    self._unseen_failures.difference_update(map(_identity, stored))
-                    self._progress_count += 1
-        return stored
+    async def _suspend(self) -> NoReturn:
+        linger = max(self._linger, _REPLAY_LINGER_SECONDS if self._unreached_step() else 0)
+        await self._until_all_wait(linger)
+        with self._state:
+            self._check()
+            if not self._is_closed:
+                self._suspended_at = self._suspended_at or monotonic()
+            self._suspended_tasks.add(AsyncRuntime.current_task())
+        raise self._suspension
 
     def _follows_unseen_failure(self, order: tuple[int, int]) -> bool:
         """Whether a sleep, wait or child was pending when another branch's step failed.
@@ -722,16 +754,22 @@ class AsyncContext(AsyncSteps):
         The handler saw that failure first, and may have cancelled this branch.
         """
         with self._state.lock:
-            ends = [self._stored[identity]["sequence"] for identity in self._unseen_failures]
-        is_later = any(ended < order[0] for ended in ends)
-        return is_later and AsyncRuntime.current_task() != self._handler_task
+            ends = [sequence for sequence, _ in self._deferred_failures]
+            # Another thread may not have reached its failure yet.
+            if AsyncRuntime.current_task() != self._handler_task:
+                ends += [self._stored[identity]["sequence"] for identity in self._unseen_failures]
+        return any(ended < order[0] for ended in ends)
 
     async def _until_all_wait(self, linger: float) -> None:
         """Waits until a suspension would interrupt no other branch."""
         timeout = self.job.timeout.total_seconds() if self.job.timeout else math.inf
         deadline = monotonic() + min(_SIBLING_WAIT_SECONDS, timeout / 2)
+
+        def is_busy() -> object:
+            return self._active_steps or (self._deferred_failures and not self._has_pending_run)
+
         while True:
-            await self._until_idle(linger, lambda: self._active_steps or self._deferred_failures)
+            await self._until_idle(linger, is_busy)
             if self._is_over() or not AsyncRuntime.has_busy_sibling():
                 return
             if monotonic() > deadline:
@@ -765,6 +803,8 @@ class AsyncContext(AsyncSteps):
 
     async def _record(self, steps: list[_Step]) -> None:
         is_progress = "error" not in steps[0] and self._is_unfinished(steps[0])
+        # Responses can overtake each other, so outcomes that arrive meanwhile wait for this one.
+        ticket = self._turns.reserve((self._latest_sequence, math.inf))
         try:
             response = await self._client._record_steps(self.job.id, self.token, steps)
         except StaleLease:
@@ -773,6 +813,8 @@ class AsyncContext(AsyncSteps):
         except BoomerangError as error:
             message = f"cannot store step {steps[0]['name']!r}: {error.detail}"
             self._end(JobFailure(message, permanent=isinstance(error, InvalidRequest)))
+        finally:
+            self._turns.leave(ticket)
         self._remember(response["steps"])
         if is_progress:
             self._attempt = 1
@@ -784,6 +826,7 @@ class AsyncContext(AsyncSteps):
             for step in steps:
                 self._stored[_identity(step)] = step
                 self._positions.setdefault(_identity(step), len(self._positions))
+                self._latest_sequence = max(self._latest_sequence, step.get("sequence", 0))
                 if step["state"] == "failed":
                     self._unseen_failures.add(_identity(step))
 
@@ -833,7 +876,9 @@ class AsyncContext(AsyncSteps):
                 )
             # The handler may have been about to end when a branch that it had left suspended.
             is_late = not had_returned and self._handler_task not in self._suspended_tasks
-            if is_late and (error is None or isinstance(error, Exception)):
+            # Its result would not complete a job whose step will be retried.
+            has_result = error is None and self._step_error is None
+            if is_late and (has_result or isinstance(error, Exception)):
                 self._request_wakeup()
             error = self._suspension if self._step_error is None else self._step_error
         error = self._step_error if error is None else error
@@ -846,12 +891,15 @@ class AsyncContext(AsyncSteps):
 
     def _unreached_step(self) -> Optional[str]:
         """On a test node, the name of a stored step that this attempt has not reached."""
-        for kind, name, occurrence in (
-            list(self._stored) if self._lease._claim.get("replays") else []
-        ):
-            if kind == "run" and occurrence > self._uses.get((kind, name), (0, None))[0]:
-                return name
-        return None
+        holds_failure = self._has_pending_run and self._deferred_failures
+        if not self._lease._claim.get("replays") or holds_failure:
+            return None
+        return next((name for kind, name, _ in self._unreached_steps() if kind == "run"), None)
+
+    def _unreached_steps(self) -> Iterator[tuple[str, str, int]]:
+        for kind, name, occurrence in list(self._stored):
+            if occurrence > self._uses.get((kind, name), (0, None))[0]:
+                yield kind, name, occurrence
 
     def _check_replay(self) -> None:
         if name := self._unreached_step():
@@ -966,14 +1014,27 @@ class AsyncContext(AsyncSteps):
         try:
             return await self._settle(handler)
         except Exception as error:
-            cause = error if isinstance(error, StepFailed) else error.__cause__
-            # Record the failure again, so that a retry of the job reopens it.
-            if isinstance(cause, StepFailed) and not self._ending:
-                await self._record(cause._steps)
+            # Record the failures again, so that a retry of the job reopens them.
+            if not self._ending and (steps := self._steps_to_reopen(error)):
+                await self._record(steps)
             raise
         finally:
             with self._state:
                 self._is_closed = True
+
+    def _steps_to_reopen(self, error: Exception) -> list[_Step]:
+        """The failures that the handler, which has raised `error`, has not survived."""
+        cause = error if isinstance(error, StepFailed) else error.__cause__
+        failures = set(map(_identity, cause._steps if isinstance(cause, StepFailed) else []))
+        has_failed = not (self._suspended_at or self.stopped or isinstance(error, JobRelease))
+        # A stored step that this attempt has not reached may be the fallback for any failure.
+        if has_failed and all(kind == "wait" for kind, _, _ in self._unreached_steps()):
+            with self._state.lock:
+                failures |= self._unhandled_failures
+        return [
+            {"kind": kind, "name": name, "occurrence": occurrence}
+            for kind, name, occurrence in sorted(failures)
+        ]
 
 
 def _codec_failure(action: str, error: Exception) -> JobFailure:

@@ -55,6 +55,8 @@ class AsyncLease:
         """The reason that the handler must stop, or `None` while it may continue."""
         self._client = client
         self._claim = claim
+        # The fields that make a failed attempt wake its job, for a branch that was too late.
+        self._wakeup: dict[str, Any] = {}
         self._duration = self.job.lease.total_seconds()
         self._heartbeat_interval = heartbeat_interval
         self._expires_at = poll_sent_at + claim["valid_for_ms"] / 1_000
@@ -261,7 +263,8 @@ class AsyncLease:
         except BaseException as error:
             if not isinstance(error, (JobRelease, Reported)):
                 self._error = error
-            return _output.failure(error, self.stopped)
+            action, fields = _output.failure(error, self.stopped)
+            return action, {**fields, **self._wakeup} if action == "fail" else fields
         finally:
             with self._state:
                 self._finished = True
