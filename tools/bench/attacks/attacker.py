@@ -3,6 +3,7 @@
 import asyncio
 import collections
 import contextlib
+import functools
 import itertools
 import json
 import os
@@ -349,6 +350,18 @@ async def yaml_validation(caller):
     path = "/v1/workflows/large?validate_only=true"
     async for _ in caller.rounds():
         await caller.request("PUT", path, text, content_type="application/yaml")
+
+
+@attack(callers=200, late=True)
+async def workflow_runs(caller):
+    """Nested schemas are far larger in memory than in the log. One key keeps the runs few."""
+    if caller.number == 0:
+        nested = functools.reduce(lambda inner, _: {"properties": {"a": inner}}, range(10), {})
+        schema = {"properties": {f"p{number}": nested for number in range(280)}}
+        steps = [{"id": f"s{number}", "queue": "q", "output": schema} for number in range(4)]
+        await caller.call("PUT", "/v1/workflows/nested", {"input": schema, "steps": steps})
+    async for _ in caller.rounds():
+        await caller.request("POST", "/v1/runs", {"workflow": "nested", "key": "k", "delay": "1h"})
 
 
 @attack(callers=24)

@@ -470,6 +470,21 @@ async fn jobs_are_filtered_by_handler_error_key_and_time() {
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn poll_with_too_many_labels_fails_at_once() {
+    let fixture = Fixture::start(QueueSettings::default()).await;
+    let resources = |prefix: &str| {
+        let labels = (0..16).map(|number| (format!("{prefix}{number}"), "1".to_owned())).collect();
+        Some(boomerang_wire::proto::Resources { labels, ..Default::default() })
+    };
+    let profile = Some(WorkerProfile { capacity: resources("a"), ..Default::default() });
+    let request = HeartbeatWorkerRequest { worker_id: "w".into(), profile, ..Default::default() };
+    fixture.test_node.call(&fixture.worker, request).await.unwrap();
+    let poll = PollQueuesRequest { free: resources("b"), ..poll_request(1, 50_000) };
+    let response = timeout(SECOND, fixture.test_node.call(&fixture.worker, poll)).await;
+    assert_eq!(response.unwrap().unwrap_err().code, Code::InvalidRequest);
+}
+
 /// One page examines at most 5,000 jobs.
 #[tokio::test(start_paused = true)]
 async fn rare_label_is_found_on_the_first_page() {
