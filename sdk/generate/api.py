@@ -128,7 +128,7 @@ def query_object(name: str, description: str, operation: str) -> Object:
 
 def step_job() -> Object:
     """Returns the fields that the workflow builders take from `JobTemplate`."""
-    not_in_steps = ["name", "content_type", "correlation_id", "lease"]
+    not_in_steps = ["name", "content_type", "correlation_id"]
     declared_by_builders = ["handler", "payload", "timeout"]
     template = schema_object("JobTemplate").without(
         not_in_steps + declared_by_builders + ["expires_after"]

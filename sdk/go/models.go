@@ -2116,6 +2116,10 @@ type NewJobStep struct {
 	// Only with error: the step's retry policy. Default: the job's. With one attempt, the failure
 	// is final.
 	Retry *RetryPolicy `json:"retry,omitzero"`
+	// Once the step was pending in a response to this lease, keep it so until the next attempt.
+	// Otherwise a copy of the request can end the step, and give it a sequence, without the worker
+	// seeing that.
+	StaysPending bool `json:"stays_pending,omitzero"`
 	// Only for a call: the child job, which also gets its parent's labels. It cannot have key,
 	// idempotency_key or dead_letters.
 	Job *NewJob `json:"job,omitzero"`
@@ -3426,6 +3430,9 @@ type StepJob struct {
 	Priority int `json:"priority,omitzero"`
 	// The resources that a worker must have free to run the job.
 	Resources *Resources `json:"resources,omitzero"`
+	// How long a claim or heartbeat reserves the job, from 100 ms to one day. Default: the queue's
+	// lease.
+	Lease time.Duration `json:"lease,omitzero"`
 	// Groups jobs for fair queueing: different keys are served round-robin. The queue's
 	// concurrency_per_key, rate_limit_per_key and ordered apply to the jobs with the same key. The
 	// key may be at most 256 bytes long.
@@ -3442,8 +3449,10 @@ func (v StepJob) MarshalJSON() (data []byte, err error) {
 	type plain StepJob
 	w := struct {
 		*plain
+		Lease        duration `json:"lease,omitzero"`
 		ExpiresAfter duration `json:"expires_after,omitzero"`
 	}{plain: (*plain)(&v)}
+	w.Lease = duration(v.Lease)
 	w.ExpiresAfter = duration(v.ExpiresAfter)
 	return marshal(w)
 }
@@ -3452,9 +3461,11 @@ func (v *StepJob) UnmarshalJSON(data []byte) error {
 	type plain StepJob
 	w := struct {
 		*plain
+		Lease        duration `json:"lease,omitzero"`
 		ExpiresAfter duration `json:"expires_after,omitzero"`
 	}{plain: (*plain)(v)}
 	err := json.Unmarshal(data, &w)
+	v.Lease = time.Duration(w.Lease)
 	v.ExpiresAfter = time.Duration(w.ExpiresAfter)
 	return err
 }

@@ -22,6 +22,7 @@
 //!   `--node-grace`, and *occupied* if it still hosts one of the group's voters from an earlier
 //!   row.
 //! - An occupied node is never chosen for a new replica.
+//! - A draining node keeps its replica of the system shard while it hosts any voter.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -362,7 +363,6 @@ impl<'a> Planner<'a> {
     fn move_voter(&mut self, group: GroupId, from: u64, to: u64) {
         self.add_voter(group, to);
         self.remove_voter(group, from);
-        self.update_system_learners(group);
     }
 
     /// Moves `group` one step toward the desired number of voters, replacing those that cannot stay
@@ -444,14 +444,15 @@ impl<'a> Planner<'a> {
     }
 
     /// Gives the system shard a learner on every node that hosts none of its voters. A draining
-    /// node keeps its learner until it hosts no voter of any group, because it needs the system
-    /// shard to authenticate its clients.
+    /// node keeps its learner until it hosts no voter of any group, not even one from an earlier
+    /// row: a shard's leader needs the system shard's queues, destinations and clients.
     fn update_system_learners(&mut self, group: GroupId) {
         if group != GroupId::SYSTEM {
             return;
         }
-        let nodes_with_voters: BTreeSet<u64> =
+        let mut nodes_with_voters: BTreeSet<u64> =
             self.loads().into_iter().filter(|(_, load)| *load > 0).map(|(node, _)| node).collect();
+        nodes_with_voters.extend(self.unconverged.values().flatten());
         let nodes = self.nodes;
         let should_keep = |assigned: &ReplicaAssignment| {
             let node = nodes.get(&assigned.node_id);
@@ -944,6 +945,26 @@ mod tests {
             cluster.step(&all_unconverged),
             "after bootstrap, even an unconverged group should move off a draining node"
         );
+    }
+
+    #[test]
+    fn draining_node_keeps_the_system_shard_until_its_old_voters_are_gone() {
+        let mut cluster = TestCluster::new(nodes(4), 3);
+        cluster.nodes.get_mut(&1).unwrap().draining = true;
+        let mut unconverged = UnconvergedGroups::new();
+        let hosts_voter = |row: &PlacementRow| row.voters().any(|voter| voter.node_id == 1);
+        while let Some(group) =
+            cluster.table.iter().rfind(|(_, row)| hosts_voter(row)).map(|(group, _)| *group)
+        {
+            cluster.step(&unconverged);
+            if !hosts_voter(&cluster.table[&group]) {
+                unconverged = UnconvergedGroups::from([(group, BTreeSet::from([1]))]);
+            }
+        }
+        cluster.step(&unconverged);
+        assert!(cluster.table[&GroupId::SYSTEM].replica_on(1).is_some());
+        cluster.run_to_convergence();
+        assert!(cluster.table[&GroupId::SYSTEM].replica_on(1).is_none());
     }
 
     #[test]

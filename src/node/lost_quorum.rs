@@ -9,7 +9,7 @@ use boomerang_base::clock::wall_ms;
 use boomerang_base::flags::invalid_flag;
 use boomerang_base::metrics::Metrics;
 use boomerang_cluster::Placement;
-use boomerang_cluster::recover::plan::{Candidate, PUT_BACK_STORE, Plan, Refusal, Source};
+use boomerang_cluster::recover::plan::{Candidate, PUT_BACK_STORE, Plan, Rebuild, Refusal, Source};
 use boomerang_cluster::recover::{Coordinator, RecoverError};
 use boomerang_core::time_format::{format_duration, format_instant};
 use boomerang_core::{GroupId, InstantMs};
@@ -45,7 +45,7 @@ pub struct RecoverOptions {
     /// Apply the plan without asking
     #[arg(long)]
     yes: bool,
-    /// Recreate shards that have no surviving replica as empty shards, losing all their data
+    /// Recreate the shards and slots that have no surviving replica, losing all their data
     #[arg(long)]
     recreate_empty: bool,
     /// If the replicas of a shard have conflicting writes, keep those of this node. Repeat the flag
@@ -102,6 +102,13 @@ pub(crate) fn run(options: RecoverOptions) -> Result<(), CommandError> {
             "these shards have no surviving replica: {shards}. Restore a backup, or add \
              --recreate-empty to continue without their data"
         );
+        return Err(text.into());
+    }
+    let loses_slots =
+        |rebuild: &Rebuild| rebuild.slot_repair.as_ref().is_some_and(|it| !it.acquire.is_empty());
+    if plan.rebuilt.values().any(loses_slots) && !recreate_empty {
+        let text = "some slots have moved to a shard whose surviving replica lacks them. Restore a \
+                    backup, or add --recreate-empty to continue without their data";
         return Err(text.into());
     }
     if !yes {
@@ -204,6 +211,9 @@ fn describe(plan: &Plan, now_ms: InstantMs) -> String {
                 "Shard {shard} has missed slot migrations. It gives up {released} slots, and takes \
                  over {acquired} slots without their data."
             );
+            if acquired > 0 {
+                notes.push_str("ALL DATA IS LOST in those slots, however old it is.\n");
+            }
         }
     }
     if plan.rebuilt.values().any(|rebuild| rebuild.source == Source::LostReplica) {

@@ -10,6 +10,7 @@ use boomerang_core::GroupId;
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
 use boomerang_wire::problems::Code;
+use boomerang_wire::proto::Detail;
 use boomerang_wire::routing::Access;
 use futures::future::BoxFuture;
 use tokio::time::{Instant, sleep};
@@ -106,6 +107,17 @@ pub(crate) async fn catch_up_after(node: &Node, problem: Problem) -> Result<(), 
     catch_up(node)
         .await
         .map_err(|problem| if problem.is_not_leader() { lagging() } else { problem })
+}
+
+/// Fails if this node has no replica, as after a drain. Clients then switch to another node.
+pub(crate) fn require(node: &Node) -> Result<(), Problem> {
+    if node.router.has_replica(GroupId::SYSTEM) {
+        return Ok(());
+    }
+    let text = "this node has no replica of the system shard, because it is drained or starting; \
+                use another node";
+    let retry_after_ms = RETRY_AFTER.as_millis() as u64;
+    Err(Problem::not_leader(text, Detail { retry_after_ms, ..Detail::default() }))
 }
 
 pub(crate) fn lagging() -> Problem {

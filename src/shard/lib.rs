@@ -815,7 +815,7 @@ pub fn job_keys(id: ItemId, task: &TaskRow, cursor: &CursorRow) -> (String, Vec<
     // the original's job.
     let key = match &task.kind {
         TaskKind::Created | TaskKind::Notify(_) => key,
-        TaskKind::Call(call) => format!("{}/{}/1", call.job, call.step),
+        TaskKind::Call(call) => format!("{}/{}/{}", call.job, call.step, call.first_job_hash),
         TaskKind::Run(workflow_kind) => match **workflow_kind {
             WorkflowTaskKind::Deliver(StepTask { job_task: Some(task), .. }) => {
                 format!("{task}/0/1")

@@ -914,7 +914,11 @@ export class Attempt implements JobContext {
   ): Promise<JobStep | undefined> {
     if (!this.#outcome(id))
       await this.#record(id, [
-        JSON.stringify({ ...id, ...(!this.#isStarted(id) && timeFields(time, option)) }),
+        JSON.stringify({
+          ...id,
+          stays_pending: true,
+          ...(!this.#isStarted(id) && timeFields(time, option)),
+        }),
       ]);
     return this.#outcome(id);
   }
@@ -936,7 +940,7 @@ export class Attempt implements JobContext {
           unstarted.map(({ id }, index) => [id, toWire({ queue: "default", ...children[index] })]),
         );
         for (const request of splitBySize(
-          open.map(({ id }) => JSON.stringify({ ...id, job: jobs.get(id) })),
+          open.map(({ id }) => JSON.stringify({ ...id, stays_pending: true, job: jobs.get(id) })),
         )) {
           this.check();
           await this.#record(open[0]!.id, request);

@@ -167,8 +167,13 @@ export async function newJob(
   copyDefined(job, defaults, DEFAULT_FIELDS);
   copyDefined(job, options, Object.keys(options));
   if (defaults.labels && options.labels) job.labels = { ...defaults.labels, ...options.labels };
-  if (defaults.key) job.key ??= defaults.key(payload);
-  if (defaults.concurrencyKey) job.concurrencyKey ??= defaults.concurrencyKey(payload);
+  let input: any = payload;
+  // The keys may depend on the schema's defaults.
+  if (typeof input === "object" && input && encoded && (defaults.key || defaults.concurrencyKey))
+    for (const [name, value] of Object.entries(encoded))
+      if (input[name] === undefined) input = { ...input, [name]: value };
+  if (defaults.key) job.key ??= defaults.key(input);
+  if (defaults.concurrencyKey) job.concurrencyKey ??= defaults.concurrencyKey(input);
   return job;
 }
 

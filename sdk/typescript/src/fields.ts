@@ -206,6 +206,7 @@ export const NewJobStep = {
   error: true,
   errorType: true,
   retry: Retry,
+  staysPending: true,
   job: NewJob,
 } as const;
 
@@ -331,6 +332,7 @@ export const StepJob = {
   labels: true,
   priority: true,
   resources: Resources,
+  lease: true,
   concurrencyKey: true,
   failureHandler: true,
   expiresAfter: true,

@@ -807,6 +807,12 @@ export interface NewJobStep {
    */
   retry?: Retry;
   /**
+   * Once the step was pending in a response to this lease, keep it so until the next attempt.
+   * Otherwise a copy of the request can end the step, and give it a `sequence`, without the
+   * worker seeing that.
+   */
+  staysPending?: boolean;
+  /**
    * Only for a call: the child job, which also gets its parent's labels. It cannot have `key`,
    * `idempotencyKey` or `deadLetters`.
    */
@@ -1233,6 +1239,11 @@ export interface StepJob {
   priority?: number;
   /** The resources that a worker must have free to run the job. */
   resources?: Resources;
+  /**
+   * How long a claim or heartbeat reserves the job, from 100 ms to one day. Default: the
+   * queue's `lease`.
+   */
+  lease?: Duration;
   /**
    * Groups jobs for fair queueing: different keys are served round-robin. The queue's
    * `concurrencyPerKey`, `rateLimitPerKey` and `ordered` apply to the jobs with the same key.

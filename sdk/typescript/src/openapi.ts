@@ -5077,6 +5077,12 @@ export interface components {
             /** @description Only with `error`: its type. The first 256 bytes are stored. */
             error_type?: string | null;
             retry?: components["schemas"]["RetryPolicy"] | null;
+            /**
+             * @description Once the step was pending in a response to this lease, keep it so until the next attempt.
+             *     Otherwise a copy of the request can end the step, and give it a `sequence`, without the
+             *     worker seeing that.
+             */
+            stays_pending?: boolean;
             job?: components["schemas"]["NewJob"] | null;
         };
         /**

@@ -100,9 +100,42 @@ export async function encode(
   const missing: Path[] = [];
   if (value !== undefined) compare(value, received, [], reject, (path) => missing.push(path));
   const ignored = missing.length ? await findUnread(schema, JSON.parse(text), missing) : undefined;
-  if (!ignored) return JSON.parse(text);
+  if (!ignored) return withDefaults(schema, text, received);
   const message = "the schema would drop this field; declare it or remove it";
   throw reject(describe({ message, path: ignored }));
+}
+
+/**
+ * Parses `text`, and adds the fields that the schema has added to `received`. Otherwise each attempt
+ * would compute them again. Adds none unless the schema accepts them as input, with the same result.
+ */
+async function withDefaults(schema: Schema, text: string, received: unknown): Promise<unknown> {
+  const json: unknown = JSON.parse(text);
+  const added: Path[] = [];
+  addMissing(json, received, [], added);
+  if (!added.length) return json;
+  try {
+    const completed = stringify(json, (problem) => new Error(problem));
+    const again = await schema["~standard"].validate(JSON.parse(completed));
+    const isSame = !again.issues && isEqual(again.value, received);
+    if (isSame && !(await findUnread(schema, JSON.parse(completed), added)))
+      return JSON.parse(completed);
+  } catch {
+    // The added fields are the output of a transformation.
+  }
+  return JSON.parse(text);
+}
+
+function addMissing(json: any, received: any, path: Path, added: Path[]): void {
+  const type = typeOf(json);
+  if ((type !== "object" && type !== "array") || typeOf(received) !== type) return;
+  for (const [name, value] of Object.entries(received)) {
+    if (Object.hasOwn(json, name)) addMissing(json[name], value, [...path, name], added);
+    else if (type === "object" && value !== undefined) {
+      json[name] = value;
+      added.push([...path, name]);
+    }
+  }
 }
 
 /** A `bigint` becomes a string, which a schema can convert back. */

@@ -160,6 +160,39 @@ test("a late branch wakes a job whose step waits for its retry", async (t) => {
   await job.cancel();
 });
 
+test("a schema's defaults are stored, and are part of the key", async (t) => {
+  const { app, queue } = setUp(t);
+  const payload = z.object({
+    member: z.int(),
+    token: z.string().default(() => `${Math.random()}`),
+  });
+  const charge = defineJob("charge", { queue, payload, key: ({ token }) => `charge-${token}` });
+  const job = await (await app.enqueue(charge, { member: 1 }, { delay: "1h" })).get();
+  const { token } = job.payload as { token: string };
+  assert.match(token, /\d/);
+  assert.equal(job.key, `charge-${token}`);
+  await node.client.cancelJob(job.id);
+});
+
+test("a signal by key skips a job that is being cancelled", async (t) => {
+  const { app, queue } = setUp(t);
+  let finish = () => {};
+  const gate = new Promise<void>((resolve) => (finish = resolve));
+  const collect = defineJob<boolean, unknown>("collect", { queue, key: () => "invoice" });
+  app.job(collect, async ({ wait }, isOld) => (isOld ? gate : (await wait("paid"))?.payload));
+  const worker = app.worker();
+  const running = worker.run();
+  const old = await app.enqueue(collect, true);
+  await eventually(async () => (await old.get()).state === "running");
+  await old.cancel();
+  const next = await app.enqueue(collect, false);
+  await node.client.signalJob("key:invoice", "paid", { queue, payload: 7 });
+  finish();
+  assert.equal(await next.result(), 7);
+  worker.stop();
+  await running;
+});
+
 test("one retry reopens all concurrent failures", async (t) => {
   let isDown = true;
   const job = await setUp(t).run(({ step }) =>

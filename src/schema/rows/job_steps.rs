@@ -144,6 +144,8 @@ pub struct StepEntry {
     pub failure: Option<FailureStage>,
     /// When a function that is [retrying](FailureStage::Retrying) may run again, and otherwise 0.
     pub retry_ms: InstantMs,
+    /// The last claim in which a reply has shown the sleep, wait or call as pending, or 0.
+    pub pending_claim: u32,
 }
 
 impl StepEntry {
@@ -210,6 +212,8 @@ pub struct JobStepRow {
     /// The task that starts the child of a pending call, and waits for it.
     pub task: Option<ItemId>,
     pub child: Option<ItemId>,
+    /// See [`ParentCall::first_job_hash`]. 0 if the step is not a call.
+    pub first_job_hash: u64,
 }
 
 impl JobStepRow {
@@ -242,6 +246,7 @@ impl JobStepRow {
             sequence: 0,
             task: None,
             child: None,
+            first_job_hash: 0,
         }
     }
 
@@ -270,6 +275,9 @@ pub struct RemovedStepsRow {
 pub struct ParentCall {
     pub job: ItemId,
     pub step: u32,
+    /// The hash of the job that the step was first recorded with. It is part of the child's
+    /// idempotency key, because a parent whose shard was rolled back uses step numbers again.
+    pub first_job_hash: u64,
     /// The parent's [`JobSteps::replays`]. It orders the requests that start, retry and cancel the
     /// child, which may arrive in any order.
     pub replays: u32,

@@ -129,7 +129,7 @@ impl KeyKind {
         (!key.is_empty()).then(|| self.hash(key.as_bytes()))
     }
 
-    fn hash(self, bytes: &[u8]) -> Hash {
+    pub fn hash(self, bytes: &[u8]) -> Hash {
         Sha256::new().chain_update([self as u8]).chain_update(bytes).finalize()[..16]
             .try_into()
             .expect("16 bytes")

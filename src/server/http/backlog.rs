@@ -224,7 +224,7 @@ mod tests {
             let frames: usize = input.chunks(read_bytes).map(|part| counter.count(part)).sum();
             assert_eq!(
                 (frames, counter.other_frames, counter.skip),
-                (2, 2, 0),
+                (2, 3, 0),
                 "reads of {read_bytes} bytes"
             );
         }

@@ -191,7 +191,8 @@ pub(crate) async fn handle(
     Ok(response)
 }
 
-/// Finds the caller's latest job with this key, and the first one that is unfinished.
+/// Finds the caller's latest job with this key, and the first one that is unfinished and not being
+/// cancelled.
 fn find_key(
     node: &Node,
     session: &Session,
@@ -202,11 +203,18 @@ fn find_key(
     let client = session.caller.owner.client;
     let hash = KeyKind::Application.hash_key(key).unwrap_or_default();
     let row = Key::job_key(group, partition, hash, client).read(&node.store)?;
-    node.check_still_owned(group, partition.slot)?;
     let row = row.unwrap_or_default();
+    let first = match row.unfinished[..] {
+        [first, follower] => {
+            let job = Key::job(group, first).read(&node.store)?;
+            Some(if job.is_some_and(|job| !job.cancelling) { first } else { follower })
+        }
+        _ => row.holder(),
+    };
+    node.check_still_owned(group, partition.slot)?;
     Ok(PartitionResponse {
         job_id: row.latest().map(|id| id.to_string()).unwrap_or_default(),
-        first_job_id: row.unfinished.first().map(ToString::to_string).unwrap_or_default(),
+        first_job_id: first.map(|id| id.to_string()).unwrap_or_default(),
         ..Default::default()
     })
 }

@@ -237,6 +237,8 @@ pub(crate) async fn poll(
     });
     loop {
         changes.mark_unchanged();
+        // Without the replica, every queue would seem to be missing, and so empty.
+        system_replica::require(&service.node)?;
         let state = active_poll.read_worker(reported_free.clone())?;
         let targets =
             if state == worker::State::Active { active_poll.targets(&queues)? } else { Vec::new() };

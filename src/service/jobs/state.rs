@@ -86,6 +86,13 @@ pub(crate) fn rejection_to_problem(rejection: JobRejection, group: GroupId) -> P
                  its key to another job; it cannot run again, because it could undo their work"
             ),
         ),
+        JobRejection::Superseded(successor) => Problem::new(
+            Code::Conflict,
+            format!(
+                "key: the newer job {successor} has had this key since; to repeat the older work \
+                 anyway, create a new job"
+            ),
+        ),
         JobRejection::Suspended => Problem::new(
             Code::Conflict,
             "the job is waiting for one of its steps; send the signal that it waits for, or change \

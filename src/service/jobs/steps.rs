@@ -231,6 +231,7 @@ fn as_read(step: &NewJobStep) -> Option<NewStep> {
         name: step.name.clone(),
         occurrence: step.occurrence.max(1),
         action: StepAction::Read(kind),
+        stays_pending: step.stays_pending,
     })
 }
 
@@ -273,6 +274,7 @@ fn step_from_proto(
 
     let kind = step.kind();
     let NewJobStep {
+        stays_pending,
         name,
         occurrence,
         result,
@@ -336,7 +338,7 @@ fn step_from_proto(
             return Err(Problem::invalid("kind", "must be run, sleep, wait or call"));
         }
     };
-    Ok(NewStep { name, occurrence: occurrence.max(1), action })
+    Ok(NewStep { name, occurrence: occurrence.max(1), action, stays_pending })
 }
 
 fn call_from_proto(
@@ -391,7 +393,7 @@ fn call_from_proto(
         ));
     }
     let place = (settings.ordered && child.due_ms == 0 && child.delay_ms == 0)
-        .then(|| short_hash(&format!("{queue}/{}", child.spec.concurrency_key)));
+        .then(|| short_hash(format!("{queue}/{}", child.spec.concurrency_key)));
     let callback = Callback::new(Protocol::Queue, queue.as_str())?;
     let retry = task.retry.as_ref().map_or(Ok(Retry::UNSET), retry_from)?;
     Ok(Call {

@@ -2,8 +2,7 @@
 //!
 //! Recording a call adds an internal task that targets the child's queue. Like any such task, it
 //! submits the child under an idempotency key, and is then [notified](crate::waiters) of its end.
-//! The key consists of the parent's ID and the step's number, so a step has one child, even across
-//! replays of the parent.
+//! The key does not change with a replay of the parent, so a step has one child.
 //!
 //! A call's *place* identifies an ordered queue and a concurrency key. Calls for the same place
 //! submit their children in step order: each task waits until the one before it has submitted.
@@ -65,12 +64,13 @@ impl Shard<'_, '_> {
         id: ItemId,
         job: &JobRow,
         steps: &JobSteps,
-        step: u32,
+        (step, first_job_hash): (u32, u64),
         call: Call,
     ) -> Result<ItemId, StoreError> {
         let parent = ParentCall {
             job: id,
             step,
+            first_job_hash,
             replays: steps.replays,
             ancestors: call.ancestors,
             author: job.spec.author,

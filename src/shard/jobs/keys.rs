@@ -56,6 +56,16 @@ impl Shard<'_, '_> {
         Ok(self.job_key_row(partition, owner, key)?.and_then(|(_, row)| row.holder()))
     }
 
+    /// The retained job with the same key that has finished last, if it is newer than this one.
+    pub(super) fn job_key_successor(
+        &self,
+        id: ItemId,
+        job: &JobRow,
+    ) -> Result<Option<ItemId>, StoreError> {
+        let row = self.job_key_row(job.partition, job.owner, &job.spec.key)?;
+        Ok(row.and_then(|(_, row)| row.last_finished).filter(|last| *last > id))
+    }
+
     /// Makes a new or retried job the holder of its key, if it has one. The job must be unindexed.
     pub(super) fn acquire_job_key(
         &mut self,

@@ -429,6 +429,9 @@ impl Shard<'_, '_> {
         if let Some(holder) = self.job_key_holder(job.partition, job.owner, &job.spec.key)? {
             return Ok(JobReply::Rejected(JobRejection::KeyHeld(holder)));
         }
+        if let Some(successor) = self.job_key_successor(id, &job)? {
+            return Ok(JobReply::Rejected(JobRejection::Superseded(successor)));
+        }
         if let Some(rejection) = self.check_retry_of_failure_handler(&job)? {
             return Ok(JobReply::Rejected(rejection));
         }

@@ -535,6 +535,8 @@ pub enum JobRejection {
     /// The job cannot be retried, because it is the failure handler of this job, which was retried
     /// or has passed its key on.
     FailureIsGone(ItemId),
+    /// The job cannot be retried, because this newer job has had its key.
+    Superseded(ItemId),
     /// The job waits for a step, which the request cannot end.
     Suspended,
     /// Like `Limit`, for what one job may store.

@@ -52,6 +52,8 @@ pub struct NewStep {
     pub name: String,
     pub occurrence: u32,
     pub action: StepAction,
+    /// Whether the step remains pending for the rest of an attempt in which it was.
+    pub stays_pending: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -144,10 +146,10 @@ impl Signal {
     }
 }
 
-/// Hashes a step's name or a signal's idempotency key. 64 bits suffice, because a collision only
-/// makes a job confuse two of its own steps.
-pub fn short_hash(text: &str) -> u64 {
-    let hash = KeyKind::Step.hash_key(text).unwrap_or_default();
+/// Hashes a step's name, a call's job or a signal's idempotency key. 64 bits suffice, because a
+/// collision only makes a job confuse two of its own steps.
+pub fn short_hash(bytes: impl AsRef<[u8]>) -> u64 {
+    let hash = KeyKind::Step.hash(bytes.as_ref());
     u64::from_be_bytes(*hash.first_chunk().expect("a hash has 16 bytes"))
 }
 
@@ -290,6 +292,7 @@ impl Shard<'_, '_> {
             signal_hash: None,
             failure: None,
             retry_ms: 0,
+            pending_claim: 0,
         });
         u32::try_from(steps.entries.len() - 1).expect("the number of steps is limited")
     }
@@ -350,7 +353,8 @@ impl Shard<'_, '_> {
         requested: Vec<NewStep>,
         allows_results: bool,
     ) -> Result<JobReply, StoreError> {
-        let Some(mut job) = self.leased_job(lease)? else {
+        let Some(mut job) = self.leased_job(lease)?.filter(|job| !self.may_have_lost_steps(job))
+        else {
             return Ok(JobReply::Rejected(JobRejection::StaleLease));
         };
         if !allows_results && self.has_large_results(lease.id, &job, &requested)? {
@@ -396,6 +400,14 @@ impl Shard<'_, '_> {
         Ok(JobReply::Steps { rows, cancel: job.must_stop(self.meta.now_ms) })
     }
 
+    /// Whether the job's lease is from before a restore or a recovery. Its worker may then build on
+    /// steps that the shard has lost. Tokens from after the rollback are at least its time.
+    fn may_have_lost_steps(&self, job: &JobRow) -> bool {
+        let rollback_ms = self.meta.rollback_ms;
+        job.running()
+            .is_some_and(|attempt| attempt.started_ms.max(attempt.token.term) < rollback_ms)
+    }
+
     /// Records the steps in order, and returns the rows for the reply.
     ///
     /// A step's outcome is *withheld* if the worker forces a replay, or if the step is settled and
@@ -417,7 +429,12 @@ impl Shard<'_, '_> {
             let is_settled = step.is_settled_in(steps);
             let forces_replay = matches!(step.action, StepAction::Run { forces_replay: true, .. });
             let is_withheld = forces_replay || (is_settled && reply_bytes_left == 0);
-            if is_withheld {
+            let number = step.find_in(steps);
+            let pending_claim = number.map(|number| steps.entries[number as usize].pending_claim);
+            if step.stays_pending && pending_claim == Some(job.claim()) {
+                // If the step has ended since, the suspension ends at once.
+                rows.push(JobStepRow::pending(step.kind(), step.name, step.occurrence, now_ms));
+            } else if is_withheld {
                 steps.has_unseen_end = true;
                 let name = step.name.clone();
                 rows.push(JobStepRow::pending(step.kind(), name, step.occurrence, now_ms));
@@ -426,6 +443,13 @@ impl Shard<'_, '_> {
                 }
             } else {
                 let row = self.record_step(id, job, steps, step)?;
+                let entry = match number {
+                    Some(number) => steps.entries.get_mut(number as usize),
+                    None => steps.entries.last_mut(),
+                };
+                if let Some(entry) = entry.filter(|entry| entry.pending.is_some()) {
+                    entry.pending_claim = job.claim();
+                }
                 reply_bytes_left = reply_bytes_left.saturating_sub(row.outcome_bytes());
                 rows.push(row);
             }
@@ -502,6 +526,7 @@ impl Shard<'_, '_> {
                 self.remove_if_present(task)?;
             }
             row.child = old.child;
+            row.first_job_hash = old.first_job_hash;
             row.previously_failed_ms = match old.previously_failed_ms {
                 0 if old.state == JobStepState::Failed => old.ended_ms,
                 earlier_ms => earlier_ms,
@@ -547,7 +572,11 @@ impl Shard<'_, '_> {
             StepAction::Wait(None) | StepAction::Read(_) => {}
             StepAction::Call(call) => {
                 place = call.place;
-                row.task = Some(self.start_call(id, job, steps, number, *call)?);
+                if stored.is_none() {
+                    row.first_job_hash = short_hash(&call.payload);
+                }
+                let step = (number, row.first_job_hash);
+                row.task = Some(self.start_call(id, job, steps, step, *call)?);
             }
         }
         if row.state != JobStepState::Pending {

@@ -196,6 +196,13 @@ fn task_that_a_client_adds_or_moves_is_not_overdue() {
 }
 
 #[test]
+fn replacement_during_the_pause_does_not_keep_the_restored_id() {
+    let mut shard = restored(&["create a due=90000 task-key=k"]);
+    let reply = shard.run(11_000, "create b due=12000 task-key=k replace");
+    assert_eq!(reply, Reply::Replaced { id: id_of("b"), due_ms: 12_000 });
+}
+
+#[test]
 fn task_that_waited_for_its_job_continues_after_the_resume() {
     let mut shard = restored(&["create a due=1000 every=4000"]);
     shard.resume(OverdueAction::Skip);

@@ -20,6 +20,7 @@ use boomerang_wire::proto::{self, ClusterNodes, RaftGroups};
 use etcd_client::{AlarmAction, AlarmType};
 use tokio::time::MissedTickBehavior;
 
+use crate::api::rest;
 use crate::common::client::{client_options, credentials};
 use crate::common::etcd::Etcd;
 use crate::common::node::{
@@ -629,6 +630,16 @@ fn qualify_a_cluster_grows_from_one_to_three_to_five_and_shrinks_to_one() {
         drained.stderr
     );
     cluster.wait_for_placement(2, &[2, 3, 4, 5], 3);
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let http = runtime.block_on(async { rest::client() });
+    let address = cluster.nodes[&1].started.http;
+    wait_for("the drained node sends workers away", || {
+        let body = serde_json::json!({"worker_id": "w"});
+        let path = "/v1/queues/q/poll";
+        let poll = rest::call_once(&http, address, reqwest::Method::POST, path, &body);
+        let (_, response) = runtime.block_on(poll);
+        if response["code"] == "not_leader" { Ok(()) } else { Err(response) }
+    });
     workload.set_nodes([2, 3, 4, 5].map(|id| address_of(&cluster, id)).to_vec());
     workload.wait_for_acks(30);
     assert_eq!(cluster.node(1).terminate(), Some(0), "exit code of a drained node after SIGTERM");

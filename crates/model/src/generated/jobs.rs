@@ -2302,6 +2302,11 @@ pub struct NewJobStep {
     /// Only with `error`: the step's retry policy. Default: the job's. With one attempt, the
     /// failure is final.
     pub retry: Option<RetryPolicy>,
+    /// Once the step was pending in a response to this lease, keep it so until the next attempt.
+    /// Otherwise a copy of the request can end the step, and give it a `sequence`, without the
+    /// worker seeing that.
+    #[serde(default)]
+    pub stays_pending: bool,
     /// Only for a call: the child job, which also gets its parent's labels. It cannot have `key`,
     /// `idempotency_key` or `dead_letters`.
     #[serde(default, deserialize_with = "optional_object")]
@@ -2321,6 +2326,7 @@ impl NewJobStep {
             error: self.error.unwrap_or_default(),
             error_type: self.error_type.unwrap_or_default(),
             retry: self.retry.map(|value| value.into_message()).transpose()?,
+            stays_pending: self.stays_pending,
             ..Default::default()
         })
     }

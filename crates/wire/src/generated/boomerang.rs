@@ -7314,6 +7314,11 @@ pub struct NewJobStep {
     /// is final.
     #[prost(message, optional, tag = "12")]
     pub retry: ::core::option::Option<RetryPolicy>,
+    /// Once the step was pending in a response to this lease, keep it so until the next attempt.
+    /// Otherwise a copy of the request can end the step, and give it a `sequence`, without the worker
+    /// seeing that.
+    #[prost(bool, tag = "13")]
+    pub stays_pending: bool,
 }
 /// Stores the steps that a leased job does not have yet: all of them or none. A new step resets the
 /// job's attempt count. Safe to retry.

@@ -89,6 +89,8 @@ _REPLAY_LINGER_SECONDS = 3.0
 _LINGER_MARGIN_SECONDS = 0.25
 # How long a suspension waits for the branches of a `TaskGroup`, which it would cancel.
 _SIBLING_WAIT_SECONDS = 10.0
+# Keeps a hedged request from ending a step that the handler has seen as pending.
+_STAYS_PENDING = {"stays_pending": True}
 _CONTROL_CHARACTER = re.compile(r"[\x00-\x1f\x7f-\x9f]")
 
 
@@ -510,7 +512,7 @@ class Context(Steps):
                     if self._is_started(step)
                     else {"due" if isinstance(time, datetime) else "delay": time}
                 )
-                self._record([{**step, **_requests.to_wire(arguments)}])
+                self._record([{**step, **_STAYS_PENDING, **_requests.to_wire(arguments)}])
         stored = self._stored[_identity(step)]
 
         def read() -> Any:
@@ -541,7 +543,10 @@ class Context(Steps):
                     for (step, _), child in zip(new, children)
                 }
                 for batch in _requests.split(
-                    [{**step, **jobs.get(step["occurrence"], {})} for step in unfinished],
+                    [
+                        {**step, **_STAYS_PENDING, **jobs.get(step["occurrence"], {})}
+                        for step in unfinished
+                    ],
                     _REQUEST_BYTES_MAX,
                 ):
                     self._record(batch)

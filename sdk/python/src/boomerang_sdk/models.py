@@ -909,6 +909,11 @@ class NewJobStep(_NewJobStepRequired, total=False):
     """Only with `error`: the step's retry policy. Default: the job's. With one attempt, the
     failure is final.
     """
+    stays_pending: Optional[bool]
+    """Once the step was pending in a response to this lease, keep it so until the next attempt.
+    Otherwise a copy of the request can end the step, and give it a `sequence`, without the
+    worker seeing that.
+    """
     job: Optional[NewJob]
     """Only for a call: the child job, which also gets its parent's labels. It cannot have `key`,
     `idempotency_key` or `dead_letters`.
@@ -1306,6 +1311,10 @@ class StepJob(TypedDict, total=False):
     """From 0 to the queue's `priorities` minus 1. Higher priorities run first."""
     resources: Optional[Resources]
     """The resources that a worker must have free to run the job."""
+    lease: Optional[Duration]
+    """How long a claim or heartbeat reserves the job, from 100 ms to one day. Default: the
+    queue's `lease`.
+    """
     concurrency_key: Optional[str]
     """Groups jobs for fair queueing: different keys are served round-robin. The queue's
     `concurrency_per_key`, `rate_limit_per_key` and `ordered` apply to the jobs with the same

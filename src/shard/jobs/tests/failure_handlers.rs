@@ -55,3 +55,17 @@ fn retry_of_a_cancelled_job_keeps_its_snooze() {
     shard.request(1, JobRequest::Retry(id, AccessScope::Own(OWNER)));
     assert_eq!(shard.jobs()[&id].due_ms, due_ms);
 }
+
+#[test]
+fn job_is_not_retried_after_a_newer_one_with_its_key() {
+    let mut shard = TestShard::default();
+    let scope = AccessScope::Own(OWNER);
+    let [old, new] = [(); 2].map(|()| {
+        let id = shard.submit(keyed_job("a")).id;
+        shard.request(1, JobRequest::Cancel(id, scope, client()));
+        id
+    });
+    let rejection = JobReply::Rejected(JobRejection::Superseded(new));
+    assert_eq!(shard.request(1, JobRequest::Retry(old, scope)), rejection);
+    assert!(matches!(shard.request(1, JobRequest::Retry(new, scope)), JobReply::Job { .. }));
+}

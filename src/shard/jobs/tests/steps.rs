@@ -14,7 +14,7 @@ const GROUP: GroupId = GroupId(1);
 const NAMES: [&str; 2] = ["a", "b"];
 
 fn step(name: &str, action: StepAction) -> NewStep {
-    NewStep { name: name.to_owned(), occurrence: 1, action }
+    NewStep { name: name.to_owned(), occurrence: 1, action, stays_pending: false }
 }
 
 fn run() -> StepAction {
@@ -91,7 +91,12 @@ pub(super) fn random_step(rng: &mut StdRng) -> NewStep {
         6 => call(),
         _ => labeled_call(),
     };
-    NewStep { occurrence: rng.random_range(1..3), ..step(NAMES.choose(rng).unwrap(), action) }
+    let stays_pending = rng.random_bool(0.5);
+    NewStep {
+        occurrence: rng.random_range(1..3),
+        stays_pending,
+        ..step(NAMES.choose(rng).unwrap(), action)
+    }
 }
 
 /// A Raft log that leaves steps of every kind, a call, a cancellation, a child and removed steps.
@@ -335,8 +340,14 @@ fn child_request(replays: u32, is_cancellation: bool) -> NewJob {
     let job = ItemId::new(1, Slot(1), 1);
     let task = ItemId::new(1, Slot(1), 2 + u64::from(replays));
     let waiter = Waiter { task, occurrence: 0, attempt: 1, dispatched_ms: 1 };
-    let parent =
-        ParentCall { job, step: 0, replays, ancestors: Ancestors::default(), author: None };
+    let parent = ParentCall {
+        job,
+        step: 0,
+        first_job_hash: 0,
+        replays,
+        ancestors: Ancestors::default(),
+        author: None,
+    };
     let spec = JobSpec {
         idempotency_key: format!("{job}/0/1"),
         lease_ms: 20_000,
@@ -493,6 +504,53 @@ fn elapsed_sleep_does_not_hold_back_the_rest_of_its_request() {
     assert!(!shard.jobs()[&id].is_in_lane());
     shard.request(1, signal(id, "a", ""));
     assert!(shard.jobs()[&id].is_in_lane());
+}
+
+#[test]
+fn copy_of_a_request_ends_no_step_that_stays_pending() {
+    for action in [StepAction::Sleep(Due::In(5)), StepAction::Wait(None)] {
+        let (mut shard, id) = shard_with_leased_job(1);
+        let steps = vec![NewStep { stays_pending: true, ..step("a", action) }];
+        let record = |shard: &mut TestShard, lease| {
+            let reply = shard.request(10, JobRequest::RecordSteps(lease, steps.clone()));
+            let JobReply::Steps { rows, .. } = reply else { panic!("{reply:?}") };
+            rows[0].state
+        };
+        let lease = shard.leases[0];
+        assert_eq!(record(&mut shard, lease), JobStepState::Pending);
+        shard.request(1, signal(id, "a", ""));
+        assert_eq!(record(&mut shard, lease), JobStepState::Pending);
+        shard.apply_and_check(1, finish(lease, Report::Suspend)).unwrap();
+        let lease = shard.lease(id);
+        assert_eq!(record(&mut shard, lease), JobStepState::Succeeded);
+    }
+}
+
+#[test]
+fn call_that_replaces_a_lost_one_shares_its_child_only_if_it_has_the_same_job() {
+    let child_key = |payload: &'static str| {
+        let (mut shard, _) = shard_with_leased_job(1);
+        let StepAction::Call(call) = call() else { unreachable!() };
+        let call = StepAction::Call(Box::new(Call { payload: payload.into(), ..*call }));
+        shard.request(1, JobRequest::RecordSteps(shard.leases[0], vec![step("a", call)]));
+        let (id, _) = shard.calls()[0];
+        let (task, cursor) = crate::read_task(&shard.rows, GROUP, id).unwrap().unwrap();
+        crate::job_keys(id, &task, &cursor).0
+    };
+    assert_eq!(child_key("invoice A"), child_key("invoice A"));
+    assert_ne!(child_key("invoice A"), child_key("invoice B"));
+}
+
+#[test]
+fn lease_from_before_a_rollback_records_no_step() {
+    let (mut shard, id) = shard_with_leased_job(1);
+    shard.apply(9, Request::RaiseFence(crate::RaiseFence { now_ms: 9, initial_shards: 1 }));
+    let record = |lease| JobRequest::RecordSteps(lease, vec![step("a", run())]);
+    let old = shard.leases[0];
+    assert_eq!(shard.request(1, record(old)), JobReply::Rejected(JobRejection::StaleLease));
+    shard.apply_and_check(1, finish(old, Report::Release)).unwrap();
+    let new = shard.lease(id);
+    assert!(matches!(shard.request(1, record(new)), JobReply::Steps { .. }));
 }
 
 #[test]
