@@ -92,8 +92,8 @@ release: setup-run ## Build optimized programs, and check their features (PROFIL
 # Builds the programs of the packages and of the images.
 #
 # Folding identical functions makes the server smaller. It needs LLD, which Rust uses by default on
-# x86-64. The variable replaces the flags in .cargo/config.toml.
-dist-build qualify-build: export CARGO_TARGET_X86_64_UNKNOWN_LINUX_GNU_RUSTFLAGS := --cfg tokio_unstable -C link-arg=-Wl,--icf=all
+# x86-64. The variable adds to the flags in .cargo/config.toml.
+dist-build qualify-build: export CARGO_TARGET_X86_64_UNKNOWN_LINUX_GNU_RUSTFLAGS := -C link-arg=-Wl,--icf=all
 # Otherwise, the C and C++ code would need the version of macOS that builds it.
 dist-build qualify-build: export MACOSX_DEPLOYMENT_TARGET := 13.0
 dist-build:

@@ -111,7 +111,9 @@ build_deb() {
 
     # dpkg-shlibdeps needs a source package's control file, but nothing in it.
     : >"$work/debian/control"
-    libraries=$(cd "$work" && dpkg-shlibdeps --warnings=0 -O "$root"/usr/bin/*)
+    # Prefer Debian's libraries to those of a compiler that was installed by hand.
+    system=/usr/lib/$(dpkg-architecture --query DEB_BUILD_MULTIARCH)
+    libraries=$(cd "$work" && dpkg-shlibdeps --warnings=0 -l"$system" -O "$root"/usr/bin/*)
     # Not `du`, whose result depends on the file system.
     kib=$(find "$root/etc" "$root/usr" -type f -printf '%s\n' | awk '{ sum += int(($1 + 1023) / 1024) } END { print sum }')
     sed -e "s/@VERSION@/$deb_version/; s/@ARCH@/$arch/; s/@SIZE@/$kib/" \

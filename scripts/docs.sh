@@ -6,7 +6,7 @@
 # output of `make build`). With the argument 'install', the script only installs the tools.
 cd "$(dirname "$0")/.." && . tests/lib.sh
 
-need python3 "install Python 3.9 or newer"
+need python3 "install Python 3.15 or newer"
 has mdbook || install_tool mdbook from_conda_or_cargo mdbook 0.5.2
 [ "${1:-}" != install ] || exit 0
 

@@ -104,7 +104,7 @@ npm_packages() {
 
 # PyPI accepts a file again if it is identical. uv uses trusted publishing if it has no credentials.
 upload_to_pypi() { # upload_to_pypi <file...>
-    install_tool uv from_pip uv==0.14.0
+    install_tool uv from_pip uv==0.14.1
     uv publish "$@"
 }
 

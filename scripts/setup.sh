@@ -228,7 +228,7 @@ manager=$(find_manager)
 [ "$level" != ci ] || [ "$manager" = apt-get ] ||
     fail "the CI suites need Debian; on this system, use 'make test'"
 # `rust-version` in Cargo.toml.
-check_rust 91
+check_rust 100
 case $groups in *test*) add_rustfmt_component ;; esac
 
 missing=$(find_missing)

@@ -61,7 +61,7 @@ try_pip() {
     venv/bin/pip install --quiet --no-index --find-links "$packages" "boomerang-sdk[server]==$version"
     first_job pip venv/bin venv/bin/python app.py
     expect_same_programs venv/bin
-    venv/bin/pip install --quiet --disable-pip-version-check pytest==8.4.1
+    venv/bin/pip install --quiet --disable-pip-version-check pytest==9.2.0
     venv/bin/pytest --quiet test_app.py
 }
 

@@ -142,7 +142,7 @@ from_conda_or_cargo() { # from_conda_or_cargo <crate> <version>
 # these flags, and with them the compiled standard library.
 GO_UNOPTIMIZED="-buildvcs=false '-gcflags=all=-N -l -dwarf=false' -ldflags=-w"
 
-need_go() { need go "install version 1.26 or newer (https://go.dev/dl)"; }
+need_go() { need go "install version 1.27 or newer (https://go.dev/dl)"; }
 
 from_go() { # from_go <package@version>
     need_go

@@ -18,7 +18,7 @@ const TEST_FEATURES: &[&str] =
     &["criterion", "fake", "fault-injection", "next-format", "openapi", "test-util"];
 const CLIENT_SIDE: &str = "-p boomerang-core -p boomerang-wire -p boomerang-client -p \
                            boomerang-receiver -p boomerang-worker -p boomtool -p boomerang-backup \
-                           -p boomerang-cli -p boomerang-log -p boomerang-postgres";
+                           -p boomerang-cli -p boomerang-log -p boomerang-postgres -p boomerang-tls";
 
 /// Each rule lists the packages to check, which of their dependencies to look at, and the
 /// dependencies that they must not have.

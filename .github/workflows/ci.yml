@@ -21,7 +21,7 @@ jobs:
     # The tests need root, mounts and namespaces. They also install the programs into Debian 12,
     # which requires a build against its glibc.
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       options: --privileged --init
     steps:
       - uses: actions/checkout@11d5960a326750d5838078e36cf38b85af677262 # v4.4.0
@@ -62,7 +62,7 @@ jobs:
       - uses: mamba-org/setup-micromamba@add3a49764cedee8ee24e82dfde87f5bc2914462 # v2.0.7
         with:
           init-shell: none
-      - run: rustup toolchain install 1.95 --profile minimal
+      - run: rustup toolchain install 1.100 --profile minimal
       - run: tests/lint/run advisories
 
   # The job `test` runs in a container, which has no Docker.
@@ -76,7 +76,7 @@ jobs:
       - uses: actions/checkout@11d5960a326750d5838078e36cf38b85af677262 # v4.4.0
         with:
           persist-credentials: false
-      - run: rustup toolchain install 1.95 --profile minimal
+      - run: rustup toolchain install 1.100 --profile minimal
       - run: docker pull "$TEST_IMAGE"
       - run: cargo +1.95 test --locked -p boomerang-worker --test it -- --ignored manual_real_engine_
 
@@ -89,7 +89,7 @@ jobs:
       - uses: actions/checkout@11d5960a326750d5838078e36cf38b85af677262 # v4.4.0
         with:
           persist-credentials: false
-      - run: rustup toolchain install 1.95 --profile minimal
+      - run: rustup toolchain install 1.100 --profile minimal
       # Installs and builds what a user's first `make run` does, and exits.
       - run: make run ARGS=--help
       - run: tests/macos/smoke

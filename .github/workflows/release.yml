@@ -33,7 +33,7 @@ jobs:
       - run: scripts/release.sh check "$TAG"
       - uses: actions/setup-go@40f1582b2485089dde7abd97c1529aa768e1baff # v5.6.0
         with:
-          go-version: "1.26"
+          go-version: "1.27"
           cache: false
       - run: tests/compatibility/run api
 
@@ -47,8 +47,8 @@ jobs:
       matrix:
         # Programs need at least the glibc that they were built with. Debian 12 has version 2.36.
         include:
-          - {platform: linux-amd64, runner: ubuntu-24.04, image: "rust:1.95-bookworm"}
-          - {platform: linux-arm64, runner: ubuntu-24.04-arm, image: "rust:1.95-bookworm"}
+          - {platform: linux-amd64, runner: ubuntu-24.04, image: "rust:1.100-bookworm"}
+          - {platform: linux-arm64, runner: ubuntu-24.04-arm, image: "rust:1.100-bookworm"}
           - {platform: darwin-arm64, runner: macos-15, image: ""}
     runs-on: ${{ matrix.runner }}
     timeout-minutes: 180
@@ -67,9 +67,9 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-node@49933ea5288caeca8642d1e84afbd3f7d6820020 # v4.4.0
         with:
-          node-version: 22
+          node-version: 26
       - if: runner.os == 'macOS'
-        run: rustup toolchain install 1.95 --profile minimal && rustup default 1.95
+        run: rustup toolchain install 1.100 --profile minimal && rustup default 1.100
       - run: make dist
       - id: upload
         uses: actions/upload-artifact@ea165f8d65b6e75b540449e92b4886f43607fa02 # v4.6.2
@@ -79,6 +79,12 @@ jobs:
           if-no-files-found: error
           overwrite: true
       # These tests come after the upload, because their dependencies could change the packages.
+      - uses: mamba-org/setup-micromamba@add3a49764cedee8ee24e82dfde87f5bc2914462 # v2.0.7
+        with:
+          init-shell: none
+      - run: |
+          micromamba create --yes --prefix "$RUNNER_TEMP/python" --channel conda-forge python=3.15 pip
+          echo "$RUNNER_TEMP/python/bin" >>"$GITHUB_PATH"
       - if: runner.os == 'Linux'
         run: scripts/setup.sh ci && scripts/check.sh package target/packages
       - run: scripts/try-packages.sh target/packages
@@ -222,11 +228,11 @@ jobs:
           artifact-ids: ${{ needs.collect.outputs.files || 'missing' }}
           path: target/release-files
           merge-multiple: true
-      # Trusted publishing needs npm 11.5.1 or newer, which Node.js 24 includes.
+      # Trusted publishing needs npm 11.5.1 or newer, which Node.js 26 includes.
       - if: matrix.step == 'npm'
         uses: actions/setup-node@49933ea5288caeca8642d1e84afbd3f7d6820020 # v4.4.0
         with:
-          node-version: 24
+          node-version: 26
       - run: scripts/release.sh "$STEP" "$TAG"
         env:
           STEP: ${{ matrix.step }}

@@ -9,7 +9,7 @@
 # The stage that provides the programs: `source` or `tarball`.
 ARG PROGRAMS=source
 
-FROM docker.io/library/rust:1.95-slim-bookworm AS source
+FROM docker.io/library/rust:1.100-slim-bookworm AS source
 WORKDIR /src
 COPY scripts/setup.sh scripts/
 RUN scripts/setup.sh dist
@@ -24,7 +24,7 @@ RUN --mount=type=cache,id=boomerang-registry,target=/usr/local/cargo/registry,sh
     make dist-build && deploy/docker/stage.sh target/dist /stage
 
 # For `scripts/release.sh images`, whose build context is this directory and the release's tarball.
-FROM docker.io/library/rust:1.95-slim-bookworm AS tarball
+FROM docker.io/library/rust:1.100-slim-bookworm AS tarball
 WORKDIR /src
 COPY . .
 RUN ./stage.sh boomerang.tar.gz /stage

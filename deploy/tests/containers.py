@@ -24,7 +24,7 @@ BASE_PROGRAMS = (
     "bash cat chmod chown cmp cp env getent grep id install ls mv od rm setpriv sh sleep sync "
     "timeout tr"
 ).split()
-BASE_LIBRARIES = re.compile(r"(ld-linux.*|libc|libm|libgcc_s|libstdc\+\+)\.so\.\d+")
+BASE_LIBRARIES = re.compile(r"(ld-linux.*|libc|libdl|libm|libgcc_s|libstdc\+\+)\.so\.\d+")
 PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 
 
@@ -59,6 +59,12 @@ def install(source, root, target):
     run("install", "-D", source, root / str(target).lstrip("/"))
 
 
+def install_library(library, root):
+    """An image has no ld.so.cache, so its loader only searches the system's directories."""
+    is_system = str(library).startswith(("/lib", "/usr/lib"))
+    install(library, root, library if is_system else f"/usr/lib/{library.name}")
+
+
 def host_layer(root, *names):
     """Creates an image layer with programs of this machine and their libraries."""
     programs = [shutil.which(name) for name in names]
@@ -66,7 +72,7 @@ def host_layer(root, *names):
     for name, program in zip(names, programs):
         install(program, root, f"/bin/{name}")
     for library in {path for program in programs for path in libraries(program)}:
-        install(library, root, library)
+        install_library(library, root)
     return root
 
 
@@ -75,7 +81,7 @@ def base_layer(root):
     for name in ("boomerang", "boomtool", "boomerang-worker", "boomerang-postgres"):
         for library in libraries(BIN / name):
             assert BASE_LIBRARIES.fullmatch(library.name), f"{name}: {BASE_IMAGE} lacks {library}"
-            install(library, root, library)
+            install_library(library, root)
     run("install", "-d", "-m", "1777", root / "tmp")
     return root
 

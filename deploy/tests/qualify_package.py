@@ -97,7 +97,7 @@ class BareRoot(unittest.TestCase):
 
     def command(self, *words, user="root:root", directory="/"):
         enter = ["nsenter", "--target", self.namespaces.child.pid, "--mount", "--net"]
-        env = ["env", "-i", "-C", directory, "PATH=/usr/sbin:/usr/bin:/sbin:/bin"]
+        env = ["env", "-i", "-C", directory, "PATH=/usr/sbin:/usr/bin:/sbin:/bin:/opt/runtime/bin"]
         return [*enter, "chroot", f"--userspec={user}", self.root, *env, *words]
 
     def inside(self, *words, check=True, **options):
@@ -105,7 +105,14 @@ class BareRoot(unittest.TestCase):
 
 
 class FirstJob(BareRoot):
-    """Follows the README as an unprivileged user, with Debian's Python or Node.js."""
+    """Follows the README as an unprivileged user, with only Python or Node.js added."""
+
+    def create_root_with(self, *packages):
+        """Debian's runtimes are older than the SDKs require, so these come from conda-forge."""
+        self.create_root()
+        options = ["--quiet", "--yes", "--always-copy", "--channel", "conda-forge"]
+        options += ["--prefix", self.root / "opt/runtime", "--relocate-prefix", "/opt/runtime"]
+        run("micromamba", "create", *options, *packages, timeout=SLOW_SECONDS, umask=0o022)
 
     def try_packages(self, installer, *variables):
         self.assertEqual(self.inside("sh", "-c", "for name in cc gcc c++ clang rustc; do command -v $name; done", check=False).stdout, "")
@@ -119,7 +126,7 @@ class FirstJob(BareRoot):
         print(f"\n{timing}", flush=True)
 
     def test_pip(self):
-        self.create_root("python3-venv")
+        self.create_root_with("python=3.15")
         python_version = self.inside("python3", "--version").stdout.split()[1]
         options = ["--only-binary=:all:", "--python-version", python_version, "--dest", self.root / "wheels"]
         (pytest,) = re.findall(r"pytest==\S+", (ROOT / "scripts/try-packages.sh").read_text())
@@ -127,7 +134,7 @@ class FirstJob(BareRoot):
         self.try_packages("pip", "PIP_NO_INDEX=1", "PIP_FIND_LINKS=/wheels")
 
     def test_npm(self):
-        self.create_root("npm")
+        self.create_root_with("nodejs=26")
         self.try_packages("npm")
 
 

@@ -5,7 +5,6 @@ The receiver is Rotel. It has no query API, so it forwards the spans that it acc
 
 import gzip
 import http.server
-import importlib.util
 import os
 import re
 import socket
@@ -13,7 +12,6 @@ import sys
 import threading
 import unittest
 import urllib.request
-from pathlib import Path
 
 from harness import BIN, PASSWORD, ROOT, TIMEOUT_SECONDS, Cluster, Process
 from harness import free_port, run, temp_dir, until
@@ -26,7 +24,8 @@ from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 sys.path.insert(0, str(ROOT / "sdk/python/src"))
 from boomerang_sdk import Boomerang, JobFailure, Receiver, Rejected, Worker, Workflow  # noqa: E402
 
-ROTEL = Path(importlib.util.find_spec("rotel").origin).with_name("rotel-agent")
+ROTEL_LIB = os.environ["ROTEL_HOME"] + "/lib"
+ROTEL = ["env", f"LD_LIBRARY_PATH={ROTEL_LIB}", f"{ROTEL_LIB}/python3.13/site-packages/rotel/rotel-agent"]
 SECRET = "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw"
 RETRY = {"attempts": 20, "interval": "100ms"}
 
@@ -69,7 +68,7 @@ class TracingTest(unittest.TestCase):
         cls.grpc, cls.http = (f"127.0.0.1:{free_port()}" for _ in range(2))
         Process(
             cls.addClassCleanup,
-            *(ROTEL, "start", "--otlp-grpc-endpoint", cls.grpc, "--otlp-http-endpoint", cls.http),
+            *(*ROTEL, "start", "--otlp-grpc-endpoint", cls.grpc, "--otlp-http-endpoint", cls.http),
             *("--otlp-exporter-endpoint", sink, "--otlp-exporter-protocol", "http"),
             *("--otlp-exporter-compression", "gzip", "--batch-timeout", "50ms"),
         )

@@ -1,6 +1,6 @@
 module codecs
 
-go 1.25
+go 1.27
 
 require (
 	example.com/boomerang v0.0.0

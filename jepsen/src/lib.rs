@@ -39,4 +39,7 @@ pub mod sim;
 pub mod soak;
 pub mod workload;
 
+// Only for its feature `fault-injection`, which builds the program under test.
+use boomerang as _;
+
 use boomerang_rocksdb_build as _;

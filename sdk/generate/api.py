@@ -8,9 +8,10 @@ import shutil
 import subprocess
 import sys
 import textwrap
+from collections.abc import Collection
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any, Collection
+from typing import Any
 
 SDK_DIR = Path(__file__).resolve().parent.parent
 DOCUMENT = json.loads((SDK_DIR.parent / "docs/openapi.json").read_text(encoding="utf-8"))

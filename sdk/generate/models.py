@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import replace
-from typing import Iterable
 
 from api import SCHEMAS, Field, Object, Type, query_object, schema_object, step_job
 

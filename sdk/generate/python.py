@@ -26,12 +26,12 @@ SCALARS = {
 INPUT_TYPES = SCALARS | {
     "duration": "Duration",
     "timestamp": "Instant",
-    "command": "Union[str, Sequence[str]]",
+    "command": "str | Sequence[str]",
 }
 RESULT_TYPES = SCALARS | {
     "duration": "timedelta",
     "timestamp": "datetime",
-    "command": "Union[str, list[str]]",
+    "command": "str | list[str]",
 }
 EMPTY_VALUES = {"list": "[]", "map": "{}", "boolean": "False", "": "None"}
 COMPUTED = {
@@ -60,9 +60,10 @@ MODELS_PRELUDE = '''\
 
 from __future__ import annotations
 
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
-from typing import Any, Literal, Mapping, Optional, Sequence, TypedDict, TypeVar, Union
+from typing import Any, Literal, TypedDict, TypeVar
 
 from ._protocol import decode_field
 from ._times import Duration, Instant, parse_duration, parse_timestamp
@@ -77,9 +78,7 @@ def _construct(cls: type[_T], fields: dict[str, Any]) -> _T:
     return result
 '''
 
-WIRE_PRELUDE = """from typing import Any, TypedDict
-
-from typing_extensions import NotRequired
+WIRE_PRELUDE = """from typing import Any, NotRequired, TypedDict
 """
 
 # Applied in order to the whole source, including comments. Each pattern matches at a word's start.
@@ -91,7 +90,7 @@ BLOCKING_SUBSTITUTIONS = {
     r"Async(Boomerang|Events|Worker|Lease|Coalescer|Http|Connection|Exchange|Race|Socket)": r"\1",
     r"Async(Runtime|Monitor|Promise|Permits|Flag|Background|Executor|Interruptible|Turns)": r"\1",
     r"Async(Bridge|Context|Steps|JobCalls|HandleCalls|RenewableKey)": r"\1",
-    r"Union\[Awaitable\[(\w+)\], \1\]": r"\1",
+    r"Awaitable\[(\w+)\] \| \1\b": r"\1",
     r"Awaitable\[(\w+)\]": r"\1",
     r"Coroutine\[Any, Any, (.+)\](?=:\s)": r"\1",
     r"AsyncIterator": "Iterator",
@@ -120,16 +119,16 @@ def input_type(owner: Object, field: Field) -> str:
     is_filter = owner.name in models.FILTER_OPERATIONS
     text = INPUT_TYPES.get(field.type.kind) or models.public_name(field.type.name)
     if field.type.name == "Callback":
-        text = f"Union[str, {text}]"
+        text = f"str | {text}"
     if field.type.container == "map":
         text = f"Mapping[str, {text}]"
     if field.type.container == "list":
-        text = f"Union[{text}, Sequence[{text}]]" if is_filter else f"Sequence[{text}]"
+        text = f"{text} | Sequence[{text}]" if is_filter else f"Sequence[{text}]"
     # `None` omits an option. Filters reject it, and results never contain it.
     return (
         text
         if field.required or text == "Any" or is_filter or owner.name in RETURNED_INPUTS
-        else f"Optional[{text}]"
+        else f"{text} | None"
     )
 
 
@@ -137,9 +136,7 @@ def result_type(field: Field) -> str:
     text = RESULT_TYPES.get(field.type.kind) or models.public_name(field.type.name)
     text = {"list": f"list[{text}]", "map": f"dict[str, {text}]", "": text}[field.type.container]
     return (
-        text
-        if field.required or models.empty_value(field) or text == "Any"
-        else f"Optional[{text}]"
+        text if field.required or models.empty_value(field) or text == "Any" else f"{text} | None"
     )
 
 
@@ -172,7 +169,7 @@ def typed_dict(source: Object) -> str:
     body = f"{docstring(source.description)}\n{optional}"
     if not required:
         return f"class {name}(TypedDict, total=False):\n{body}"
-    # Python 3.9 has no `Required`.
+    # `__required_keys__` would miss `Required` in an annotation that is a string.
     base = f"class _{name}Required(TypedDict):\n{required}"
     return f"{base}\n\nclass {name}(_{name}Required, total=False):\n{body}"
 

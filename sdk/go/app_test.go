@@ -88,12 +88,12 @@ func errorOf[T any](_ T, err error) error { return err }
 func TestOptionsOverrideDefaults(t *testing.T) {
 	app, opts := newApp(t, Config{})
 	opts.Labels = map[string]string{"a": "1"}
-	opts.Priority = Ptr(1)
+	opts.Priority = new(1)
 	opts.Timeout = time.Hour
 	charge := Define[order, int](app, "charge", nil, opts)
 	charge.WithKey(func(o order) string { return o.Customer }).
 		WithConcurrencyKey(func(o order) string { return o.Customer })
-	overrides := &JobOptions{Labels: map[string]string{"b": "2"}, Priority: Ptr(0)}
+	overrides := &JobOptions{Labels: map[string]string{"b": "2"}, Priority: new(0)}
 	handles := must(charge.EnqueueMany(t.Context(), []order{{"ada", 1}, {"bob", 2}}, overrides))
 	job := must(charge.HandleByKey("bob").Get(t.Context()))
 	equal(t, []any{job.ID, job.Priority, job.Timeout, job.ConcurrencyKey},
@@ -102,7 +102,7 @@ func TestOptionsOverrideDefaults(t *testing.T) {
 	equal(t, len(opts.Labels), 1)
 	equal(
 		t,
-		must(charge.Enqueue(t.Context(), order{"ada", 3}, &JobOptions{Priority: Ptr(0)})).Duplicate,
+		must(charge.Enqueue(t.Context(), order{"ada", 3}, &JobOptions{Priority: new(0)})).Duplicate,
 		true,
 	)
 
@@ -122,7 +122,7 @@ func TestOptionsOverrideDefaults(t *testing.T) {
 		"would merge",
 	)
 	handles, err := charge.EnqueueMany(t.Context(), []order{{"bob", 1}, {"cy", 2}},
-		&JobOptions{Priority: Ptr(0), OnConflict: OnConflictReject})
+		&JobOptions{Priority: new(0), OnConflict: OnConflictReject})
 	is(t, err, ErrConflict)
 	equal(t, []bool{handles[0] == nil, handles[1] == nil}, []bool{true, false})
 }

@@ -527,8 +527,7 @@ func (r *retries) final(err error) error {
 func backoff(failures int, err error) time.Duration {
 	limit := min(5*time.Second, 100*time.Millisecond<<min(failures, 16))
 	delay := limit/2 + rand.N(limit/2)
-	var apiErr *Error
-	if errors.As(err, &apiErr) {
+	if apiErr, ok := errors.AsType[*Error](err); ok {
 		return max(delay, apiErr.RetryAfter())
 	}
 	return delay

@@ -53,10 +53,10 @@ func TestRequestEncoding(t *testing.T) {
 		`{"payload_base64":"AP8="}`:          NewJob{Payload: []byte{0, 255}},
 		`{"delay":"4w2d1h1ms"}`:              NewJob{Delay: 30*day + time.Hour + 1},
 		`{"due":"2030-01-01T00:00:00.001Z"}`: NewJob{Due: due},
-		`{"delay":"0s"}`:                     TaskUpdate{Delay: Ptr(time.Duration(0))},
+		`{"delay":"0s"}`:                     TaskUpdate{Delay: new(time.Duration(0))},
 		`{"max_length":0,"paused":false}`: QueueSettings{
-			MaxLength: Ptr[int64](0),
-			Paused:    Ptr(false),
+			MaxLength: new(int64(0)),
+			Paused:    new(false),
 		},
 		`{"url":"http://a.example","secrets":[]}`: NewDestination{
 			URL:     "http://a.example",
@@ -183,11 +183,9 @@ func createTogether(t *testing.T, jobs []NewJob) ([]Result[JobCreated], map[stri
 	var calls sync.WaitGroup
 	for i, job := range jobs {
 		job.Queue = key.queue
-		calls.Add(1)
-		go func() {
-			defer calls.Done()
+		calls.Go(func() {
 			results[i].Created, results[i].Err = client.CreateJob(t.Context(), job)
-		}()
+		})
 	}
 	for waiting := 0; waiting < len(jobs); time.Sleep(time.Millisecond) {
 		client.creates.mu.Lock()
@@ -290,16 +288,14 @@ func TestConcurrentCallsKeepTheirTraces(t *testing.T) {
 	client, queue := newClient(t, Config{Traceparent: traceFromContext}), rand.Text()
 	var calls sync.WaitGroup
 	for i := range 30 {
-		calls.Add(1)
-		go func() {
-			defer calls.Done()
+		calls.Go(func() {
 			trace := fmt.Sprintf("00-%032d-", i%2+1)
 			ctx := context.WithValue(t.Context(), traceKey{}, trace+"b7ad6b7169203331-01")
 			job := must(client.GetJob(ctx, must(client.CreateJob(ctx, NewJob{Queue: queue})).ID))
 			if !strings.HasPrefix(job.Traceparent, trace) {
 				t.Errorf("got traceparent %q, want %s", job.Traceparent, trace)
 			}
-		}()
+		})
 	}
 	calls.Wait()
 }

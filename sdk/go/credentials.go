@@ -74,11 +74,9 @@ func (c *Client) credential(ctx context.Context, rejected *credential) (*credent
 // credentialsFailed returns a transient error, because the request has not been sent.
 func credentialsFailed(cause error) *Error {
 	return &Error{
-		Problem: Problem{
-			Code:   "unreachable",
-			Detail: "Config.Credentials failed: " + cause.Error(),
-		},
-		cause: cause,
+		Code:   "unreachable",
+		Detail: "Config.Credentials failed: " + cause.Error(),
+		cause:  cause,
 	}
 }
 

@@ -73,23 +73,22 @@ func (e *Error) RetryAfter() time.Duration {
 func maybeDone(cause error) *Error {
 	const advice = "check whether the request took effect before retrying"
 	detail := strings.TrimPrefix(cause.Error(), "boomerang: ")
-	var last *Error
-	if errors.As(cause, &last) {
+	if last, ok := errors.AsType[*Error](cause); ok {
 		// Do not wrap it, or errors.Is would also report that the request was not executed.
 		detail = "an earlier attempt may have been executed; last error: " + last.Detail
 		cause = last.cause
 	}
 	return &Error{
-		Problem: Problem{Code: "maybe_done", Detail: detail, Advice: advice},
-		cause:   cause,
+		Code: "maybe_done", Detail: detail, Advice: advice,
+		cause: cause,
 	}
 }
 
 func unreachable(cause error) *Error {
 	const advice = "check that the node is running and that its address is correct"
 	return &Error{
-		Problem: Problem{Code: "unreachable", Detail: cause.Error(), Advice: advice},
-		cause:   cause,
+		Code: "unreachable", Detail: cause.Error(), Advice: advice,
+		cause: cause,
 	}
 }
 

@@ -221,8 +221,7 @@ func TestWaitsLengthenAndLeaveSilentNode(t *testing.T) {
 	client := hedgingClient(t, Config{URLs: []string{silent, working}})
 	var calls sync.WaitGroup
 	for range waits {
-		calls.Add(1)
-		go func() { defer calls.Done(); must(client.WaitForJob(t.Context(), "id")) }()
+		calls.Go(func() { must(client.WaitForJob(t.Context(), "id")) })
 	}
 	check(
 		client.do(

@@ -81,7 +81,7 @@ func RetryAfter(err error, delay time.Duration) error {
 	if err == nil {
 		return nil
 	}
-	return &jobFailure{error: err, delay: Ptr(max(delay, 0))}
+	return &jobFailure{error: err, delay: new(max(delay, 0))}
 }
 
 // Release wraps a handler's error, so that the job returns to its queue after delay without using
@@ -93,7 +93,7 @@ func Release(err error, delay time.Duration, scope ReleaseScope) error {
 	}
 	return &jobFailure{
 		error:   err,
-		delay:   Ptr(max(delay, 0)),
+		delay:   new(max(delay, 0)),
 		release: cmp.Or(scope, ReleaseScopeJob),
 	}
 }
@@ -331,7 +331,7 @@ func (l *Lease) finish(result Value, err error) {
 		if failure.release != "" {
 			outcome, end.Scope = "release", failure.release
 		} else {
-			outcome, end.Retryable = "fail", Ptr(!failure.permanent)
+			outcome, end.Retryable = "fail", new(!failure.permanent)
 			if !failure.permanent {
 				end.Linger = l.steps.report()
 			}

@@ -454,8 +454,7 @@ type fieldName struct {
 }
 
 func (c typeCheck) checkFields(t reflect.Type, names map[fieldName]bool, depth int) (err error) {
-	for i := range t.NumField() {
-		field := t.Field(i)
+	for field := range t.Fields() {
 		if !isEncoded(field) || !holdsData(t, field) {
 			continue
 		}
@@ -481,8 +480,8 @@ func (c typeCheck) checkFields(t reflect.Type, names map[fieldName]bool, depth i
 
 // isOpaque reports whether a struct has data, but none that encoding/json can see.
 func isOpaque(t reflect.Type) (hasData bool) {
-	for i := range t.NumField() {
-		if field := t.Field(i); holdsData(t, field) {
+	for field := range t.Fields() {
+		if holdsData(t, field) {
 			if isEncoded(field) {
 				return false
 			}

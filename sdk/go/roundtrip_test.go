@@ -196,7 +196,7 @@ func TestEquivalentValuesAreAccepted(t *testing.T) {
 		json.RawMessage(`{ "a": 1 }`), json.RawMessage(nil), Value{}, sparse{List: []int{}},
 		cyclic, locked, withTotal{1}, &Job{Payload: Value{binary: []byte{1}}},
 		[]any{1, uint8(2), float32(0.1), 1 << 60, []string{"a"}, map[string]int{"a": 1}},
-		[]any{[]int(nil), (*left)(nil), Ptr("a"), JobStateFailed, json.Number("0.1")},
+		[]any{[]int(nil), (*left)(nil), new("a"), JobStateFailed, json.Number("0.1")},
 		[]any{struct{}{}},
 	} {
 		value, _ := nest(rand.New(rand.NewPCG(1, 0)), leaf)

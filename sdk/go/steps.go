@@ -103,7 +103,7 @@ func StepWithRetry[T any](
 // [ErrSuspended] until the duration has passed. The name defaults to "sleep".
 func Sleep(ctx context.Context, name string, duration time.Duration) error {
 	_, err := resolveOne(ctx, JobStepKindSleep, cmp.Or(name, "sleep"), func(open *openStep) error {
-		open.request.Delay = Ptr(max(duration, 0))
+		open.request.Delay = new(max(duration, 0))
 		return nil
 	})
 	return err
@@ -160,7 +160,7 @@ func Wait[T any](
 ) (payload T, ok bool, err error) {
 	step, err := resolveOne(ctx, JobStepKindWait, signal.name, func(open *openStep) error {
 		if timeout != 0 {
-			open.request.Delay = Ptr(max(timeout, 0))
+			open.request.Delay = new(max(timeout, 0))
 		}
 		return nil
 	})

@@ -201,6 +201,3 @@ func (t timestamp) MarshalText() ([]byte, error) {
 }
 
 func (t *timestamp) UnmarshalText(text []byte) error { return (*time.Time)(t).UnmarshalText(text) }
-
-// Ptr returns a pointer to value, for optional fields whose zero value has a meaning.
-func Ptr[T any](value T) *T { return &value }

@@ -20,9 +20,10 @@ import tempfile
 import threading
 import time
 from collections import Counter
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import IO, Any, Callable, Optional
+from typing import IO, Any
 
 Action = dict[str, Any]
 
@@ -58,7 +59,7 @@ class Generator:
         count = self.random.randint(1, 3 if depth == 0 else 2)
         return [action for _ in range(count) for action in self.actions(depth)]
 
-    def step(self, name: Optional[str] = None, **fields: Any) -> Action:
+    def step(self, name: str | None = None, **fields: Any) -> Action:
         key = self.name()
         return {
             "step": name or key,
@@ -67,7 +68,7 @@ class Generator:
             **fields,
         }
 
-    def failing_step(self, name: Optional[str] = None) -> Action:
+    def failing_step(self, name: str | None = None) -> Action:
         return self.step(
             name,
             fails=ALWAYS,
@@ -226,7 +227,7 @@ class Model:
 class Run:
     model: Model
     way: str
-    point: Optional[str]
+    point: str | None
     """The key of the step during which the job is interrupted."""
     job: str = ""
     calls: list[str] = field(default_factory=list)
@@ -235,7 +236,7 @@ class Run:
     outcome: Any = None
     orders: dict[str, list[str]] = field(default_factory=dict)
     """For each job, the longest list of outcomes that its handler has seen."""
-    reordering: Optional[str] = None
+    reordering: str | None = None
 
     def check_order(self, job: str, seen: list[str]) -> None:
         shorter, longer = sorted([self.orders.get(job, []), seen], key=len)
@@ -243,7 +244,7 @@ class Run:
             self.reordering = f"its attempts saw the outcomes {shorter} and {longer}"
         self.orders[job] = longer
 
-    def violation(self) -> Optional[str]:
+    def violation(self) -> str | None:
         model = self.model
         if self.outcome != model.outcome:
             return (
@@ -330,7 +331,7 @@ class Node:
                 if response.status < 300 or reply.get("code") in tolerated:
                     return reply
                 assert response.status == 503, f"{method} {path}: {reply}"
-            except (OSError, http.client.HTTPException):
+            except OSError, http.client.HTTPException:
                 self.connections.open.close()
             assert time.monotonic() < deadline, f"{method} {path}: the node is unavailable"
             time.sleep(0.05)
@@ -351,7 +352,7 @@ class Batch:
         # Each lets a step function return.
         self.delayed_responses: list[Callable[[], None]] = []
         self.created = threading.Event()
-        self.error: Optional[Exception] = None
+        self.error: Exception | None = None
         self.progress_at = time.monotonic()
 
     def start_worker(self) -> None:

@@ -120,7 +120,7 @@ pub fn self_signed_config(hosts: Vec<String>) -> (rustls::ServerConfig, RootCert
         rustls::pki_types::PrivateKeyDer::try_from(generated.signing_key.serialize_der()).unwrap();
     let mut roots = RootCertStore::empty();
     roots.add(generated.cert.der().clone()).unwrap();
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = boomerang_tls::provider();
     let config = rustls::ServerConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .unwrap()

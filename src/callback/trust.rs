@@ -13,7 +13,6 @@ use rustls::client::{
     ClientSessionMemoryCache, ClientSessionStore, Resumption, Tls12ClientSessionValue,
     Tls13ClientSessionValue, WebPkiServerVerifier,
 };
-use rustls::crypto::{CryptoProvider, ring};
 use rustls::pki_types::ServerName;
 use rustls::{ClientConfig, ConfigBuilder, NamedGroup, RootCertStore, WantsVerifier};
 use sha2::{Digest, Sha256};
@@ -53,7 +52,8 @@ impl TrustStore {
     pub fn verifier(
         &self,
     ) -> Result<Arc<dyn ServerCertVerifier>, rustls::client::VerifierBuilderError> {
-        Ok(WebPkiServerVerifier::builder_with_provider(self.roots(), provider()).build()?)
+        Ok(WebPkiServerVerifier::builder_with_provider(self.roots(), boomerang_tls::provider())
+            .build()?)
     }
 }
 
@@ -145,13 +145,9 @@ impl ClientSessionStore for ConnectionSessions {
 }
 
 pub(crate) fn config_builder() -> ConfigBuilder<ClientConfig, WantsVerifier> {
-    ClientConfig::builder_with_provider(provider())
+    ClientConfig::builder_with_provider(boomerang_tls::provider())
         .with_safe_default_protocol_versions()
         .expect("ring supports the default TLS versions")
-}
-
-pub(crate) fn provider() -> Arc<CryptoProvider> {
-    Arc::new(ring::default_provider())
 }
 
 fn load_system_roots() -> RootCertStore {

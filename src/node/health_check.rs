@@ -36,7 +36,7 @@ pub(crate) fn connect_address(listen: SocketAddr) -> SocketAddr {
 }
 
 async fn get_readyz(address: SocketAddr) -> reqwest::Result<(reqwest::StatusCode, String)> {
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    boomerang_tls::install_provider();
     // The certificate rarely names the listen address, and the request carries no credentials.
     let client =
         reqwest::Client::builder().no_proxy().tls_danger_accept_invalid_certs(true).build()?;

@@ -314,7 +314,7 @@ impl Config {
         cause: &FailureCause,
     ) -> Result<opentelemetry_otlp::SpanExporter, BuildError> {
         // The clients panic without a process-wide provider. An error means that there is one.
-        let _ = rustls::crypto::ring::default_provider().install_default();
+        boomerang_tls::install_provider();
         let mut exporter =
             if self.is_grpc { self.grpc_exporter()? } else { self.http_exporter(cause)? };
         let mut attributes = BTreeMap::from([

@@ -12,7 +12,6 @@ use boomerang_base::certs::files::TlsMaterial;
 use boomerang_base::certs::revocation::{Revocable, RevocationList};
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::ServerCertVerifier;
-use rustls::crypto::ring;
 use rustls::pki_types::{ServerName, UnixTime};
 use rustls::server::WebPkiClientVerifier;
 use rustls::version::TLS13;
@@ -48,7 +47,7 @@ impl PeerTls {
     /// Verifies both inbound and outbound peers against the same CAs. `host` is this node's.
     pub fn new(parts: TlsMaterial, host: Option<&str>) -> Result<Self, Box<dyn Error>> {
         let TlsMaterial { chain, key, callers: roots, .. } = parts;
-        let provider = Arc::new(ring::default_provider());
+        let provider = boomerang_tls::provider();
         let verifier =
             WebPkiClientVerifier::builder_with_provider(roots.clone(), provider.clone()).build()?;
         // Verify this node's own certificate as its peers will, to fail early.

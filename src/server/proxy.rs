@@ -131,7 +131,8 @@ mod tests {
         ] {
             let mut headers = HeaderMap::new();
             for value in values {
-                headers.append("x-forwarded-for", HeaderValue::from_str(value).unwrap());
+                headers
+                    .append("x-forwarded-for", HeaderValue::from_bytes(value.as_bytes()).unwrap());
             }
             let caller = proxies.caller(SocketAddr::new(peer.parse().unwrap(), 1), &headers);
             assert_eq!(caller.ip().to_string(), expected, "{peer} {values:?}");

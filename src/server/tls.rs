@@ -19,7 +19,6 @@ use boomerang_base::certs::revocation::Revocable;
 use boomerang_base::flags::InvalidFlag;
 use boomerang_base::metrics::Metrics;
 use rustls::ServerConfig;
-use rustls::crypto::ring;
 use rustls::server::WebPkiClientVerifier;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsAcceptor;
@@ -132,7 +131,7 @@ impl Tls {
 }
 
 fn build_configs(material: TlsMaterial) -> Result<Configs, Box<dyn Error>> {
-    let provider = Arc::new(ring::default_provider());
+    let provider = boomerang_tls::provider();
     let builder = ServerConfig::builder_with_provider(provider.clone())
         .with_safe_default_protocol_versions()?;
     let builder = if material.callers.is_empty() {

@@ -33,6 +33,7 @@ const [proxy, origin] = await listen((request, response) => {
     (typeof node === "string" ? node : nodeUrl(node)) + url.slice(PREFIX.length),
     { method, headers },
     (upstreamResponse) => {
+      if (response.destroyed) return upstreamResponse.destroy();
       response.writeHead(upstreamResponse.statusCode, upstreamResponse.headers).flushHeaders();
       pipeline(upstreamResponse, response, () => {});
     },

@@ -453,7 +453,7 @@ mod tests {
             .await
             .unwrap();
         sender.on_task_expired(CallbackRequest { fence_seq: 16, ..request.clone() }).await.unwrap();
-        let _ = rustls::crypto::ring::default_provider().install_default();
+        boomerang_tls::install_provider();
         let post = reqwest::Client::new().post(format!("http://{http}/x"));
         let post = post
             .header("X-Boomerang-Task-Id", task_id(2).to_string())
@@ -492,7 +492,7 @@ mod tests {
         let listener =
             tokio::spawn(run_until(*args, output, async { stop_rx.await.unwrap() }, on_listening));
         let url = format!("http://{}/", address_rx.await.unwrap());
-        let _ = rustls::crypto::ring::default_provider().install_default();
+        boomerang_tls::install_provider();
         let post = || {
             reqwest::Client::new()
                 .post(&url)

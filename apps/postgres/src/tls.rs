@@ -43,7 +43,7 @@ pub fn client_config(
     verify: Verify,
     identity: Option<(&Path, &Path)>,
 ) -> Result<ClientConfig, String> {
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = boomerang_tls::provider();
     let mut roots = RootCertStore::empty();
     if let Verify::Chain(certificates) | Verify::ChainAndName(certificates) = &verify {
         roots.add_parsable_certificates(certificates.iter().cloned());

@@ -34,7 +34,7 @@ impl Prefix {
         let path = Path::from_url_path(url.path())
             .map_err(|error| format!("the prefix is invalid: {error}"))?;
         // The HTTP client panics without a process-wide provider. An error means that there is one.
-        let _ = rustls::crypto::ring::default_provider().install_default();
+        boomerang_tls::install_provider();
         let retry = RetryConfig {
             max_retries: RETRIES_MAX,
             retry_timeout: RETRY_TIMEOUT,

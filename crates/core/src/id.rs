@@ -272,7 +272,8 @@ impl IdempotencyHash {
 
 name!(
     /// A client's name.
-    ClientId, check_client_id
+    ClientId,
+    check_client_id
 );
 
 impl ClientId {

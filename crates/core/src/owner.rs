@@ -111,7 +111,8 @@ impl NamespaceId {
 
 name!(
     /// A namespace name: 1 to 64 lowercase letters, digits, `-`, `_` and `.`.
-    NamespaceName, check_namespace
+    NamespaceName,
+    check_namespace
 );
 
 impl NamespaceName {

@@ -14,7 +14,8 @@ const TRANSIENT_KEEP_MS: u64 = 60_000;
 
 name!(
     /// Name of a queue within its namespace. See [`check_name`].
-    QueueName, |text| check_name("queue", text)
+    QueueName,
+    |text| check_name("queue", text)
 );
 
 impl QueueName {
@@ -32,11 +33,13 @@ impl QueueName {
 }
 name!(
     /// A worker's self-assigned name within its namespace. See [`check_name`].
-    WorkerId, |text| check_name("worker_id", text)
+    WorkerId,
+    |text| check_name("worker_id", text)
 );
 name!(
     /// Name of a workflow within its namespace. See [`check_name`].
-    WorkflowName, |text| check_name("workflow", text)
+    WorkflowName,
+    |text| check_name("workflow", text)
 );
 
 /// A queue partition. All its jobs are stored in one slot.

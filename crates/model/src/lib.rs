@@ -30,6 +30,8 @@ pub mod times;
 mod workflows;
 
 pub use access::*;
+#[cfg(feature = "openapi")]
+use boomerang_openapi as _;
 #[cfg(not(feature = "openapi"))]
 use boomerang_openapi::{IntoParams, ToSchema};
 pub use bulk::*;

@@ -216,7 +216,7 @@ mod tests {
 
     fn client(http2: bool) -> reqwest::Client {
         // Fails if the provider is already installed, which is harmless.
-        let _ = rustls::crypto::ring::default_provider().install_default();
+        boomerang_tls::install_provider();
         let builder = reqwest::Client::builder();
         if http2 { builder.http2_prior_knowledge() } else { builder }.build().unwrap()
     }

@@ -214,8 +214,8 @@ fn tokens(seen: &Observed<'_>) -> Verdict {
 fn paused(seen: &Observed<'_>) -> Verdict {
     let guarantee = "Nothing is delivered or leased between the restore and the resume";
     let mut findings = Findings::new("paused", guarantee);
-    for index in seen.destroyed..seen.resume_began {
-        let action = match &seen.events[index] {
+    for (index, event) in seen.events[..seen.resume_began].iter().enumerate().skip(seen.destroyed) {
+        let action = match event {
             Event::Delivered { task, .. } => format!("task {task} was delivered"),
             Event::Leased { job, .. } => format!("job {job} was leased"),
             _ => continue,

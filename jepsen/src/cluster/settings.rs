@@ -60,7 +60,8 @@ impl ClusterSettings {
 pub fn find_binaries() -> Option<PathBuf> {
     let from_env = std::env::var_os("BIN").map(PathBuf::from);
     let current_exe = std::env::current_exe().unwrap_or_default();
-    let build_dirs = current_exe.ancestors().skip(1).take(2).map(Path::to_owned);
+    // A test is in `build/PACKAGE/HASH/out` below that directory.
+    let build_dirs = current_exe.ancestors().skip(1).take(5).map(Path::to_owned);
     from_env
         .into_iter()
         .chain(build_dirs)

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable, Mapping
 from types import SimpleNamespace
-from typing import Any, Awaitable, Callable, Mapping, TypeVar, Union
+from typing import Any, TypeVar, Union
 
 import httpx
 

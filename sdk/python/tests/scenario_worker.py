@@ -5,10 +5,11 @@ from __future__ import annotations
 import asyncio
 import queue
 import time
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from datetime import timedelta
-from typing import Any, Callable, Iterator, Optional
+from typing import Any, Optional
 
 import httpx
 from mock_http import intercepted

@@ -5,15 +5,15 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
-import sys
 import threading
 import uuid
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import timedelta
 from decimal import Decimal
-from typing import Any, Callable, Iterator
+from typing import Any
 
 import pytest
 from mock_http import intercepted
@@ -801,28 +801,27 @@ def test_invalid_arguments_fail_before_they_have_an_effect(dev: DevNode, queue: 
         assert "parsecs" in error_of(snoozing.enqueue({"delay": "5 parsecs"}))
 
 
-if sys.version_info >= (3, 11):
+def test_task_group_finishes_its_steps_before_a_suspension(dev: DevNode, queue: str) -> None:
+    async def handler(ctx: AsyncContext, _: None) -> None:
+        async with asyncio.TaskGroup() as group:
+            group.create_task(ctx.wait("approved"))
+            group.create_task(ctx.step("audit", until_suspending, ctx))
+            await ctx.step("draft", until_suspending, ctx)
+            await ctx.step("request", int)
 
-    def test_task_group_finishes_its_steps_before_a_suspension(dev: DevNode, queue: str) -> None:
-        async def handler(ctx: AsyncContext, _: None) -> None:
-            async with asyncio.TaskGroup() as group:
-                group.create_task(ctx.wait("approved"))
-                group.create_task(ctx.step("audit", until_suspending, ctx))
-                await ctx.step("draft", until_suspending, ctx)
-                await ctx.step("request", int)
+    job, steps = after_first_attempt(dev, queue, handler)
+    assert (job.state, steps) == ("waiting", ["approved", "audit", "draft", "request"])
 
-        job, steps = after_first_attempt(dev, queue, handler)
-        assert (job.state, steps) == ("waiting", ["approved", "audit", "draft", "request"])
 
-    def test_task_group_keeps_a_failure_permanent(dev: DevNode, queue: str) -> None:
-        async def handler(ctx: AsyncContext, _: None) -> None:
-            async def reject() -> None:
-                await ctx.step("check", until_suspending, ctx)
-                raise JobFailure("no such user", permanent=True)
+def test_task_group_keeps_a_failure_permanent(dev: DevNode, queue: str) -> None:
+    async def handler(ctx: AsyncContext, _: None) -> None:
+        async def reject() -> None:
+            await ctx.step("check", until_suspending, ctx)
+            raise JobFailure("no such user", permanent=True)
 
-            async with asyncio.TaskGroup() as group:
-                group.create_task(ctx.wait("approved"))
-                group.create_task(reject())
+        async with asyncio.TaskGroup() as group:
+            group.create_task(ctx.wait("approved"))
+            group.create_task(reject())
 
-        job, _ = after_first_attempt(dev, queue, handler)
-        assert job.failure and job.failure.error == "no such user"
+    job, _ = after_first_attempt(dev, queue, handler)
+    assert job.failure and job.failure.error == "no such user"

@@ -69,5 +69,5 @@ def test_renamed_step_keeps_its_handler_names() -> None:
             "compensate": {"handler": "trial.remind.compensate"},
         }
     ]
-    with pytest.raises(ValueError, match="trial.remind"):
+    with pytest.raises(ValueError, match=r"trial.remind"):
         flow.step("remind", handler=repr)

@@ -5,8 +5,9 @@ from __future__ import annotations
 import base64
 import json
 import time
-from datetime import datetime, timedelta, timezone
-from typing import Any, Callable, Union
+from collections.abc import Callable
+from datetime import UTC, datetime, timedelta
+from typing import Any, Union
 from unittest.mock import Mock
 
 import httpx
@@ -107,7 +108,7 @@ def test_retries_reuse_idempotency_key_and_honor_retry_after(sleeps: list[float]
         httpx.Response(201, json=CREATED),
     )
     task = node.client().create_task("x", delay=timedelta(seconds=1.5))
-    due = datetime(2030, 1, 31, 8, 0, 0, 250_000, timezone.utc)
+    due = datetime(2030, 1, 31, 8, 0, 0, 250_000, UTC)
     assert task == Created(id="a", state="scheduled", due=due, duplicate=False, replaced=False)
     first, second, third = node.bodies()
     assert first == second == third and first["idempotency_key"], (
@@ -424,7 +425,7 @@ def test_results_decode_known_fields_and_ignore_others() -> None:
     }
     wire = {**fields, "created": "1970-01-01T00:00:01.000Z", "every": "1h", "job": job, "future": 1}
     schedule = MockNode(httpx.Response(200, json=wire)).client().get_schedule("s")
-    assert schedule.created == datetime(1970, 1, 1, 0, 0, 1, tzinfo=timezone.utc)
+    assert schedule.created == datetime(1970, 1, 1, 0, 0, 1, tzinfo=UTC)
     assert schedule.timetable == {"every": "1h"}
     assert schedule.job == {
         "payload": b"\x00\xff",
@@ -451,7 +452,7 @@ def test_pages_are_fetched_lazily() -> None:
         {"tasks": [{"id": "b", **task}]},
     ]
     node = MockNode(*(httpx.Response(200, json=page) for page in pages))
-    due = datetime(1970, 1, 1, 0, 0, 1, tzinfo=timezone.utc)
+    due = datetime(1970, 1, 1, 0, 0, 1, tzinfo=UTC)
     tasks = node.client(namespace="shop").list_tasks(
         {"due_after": due, "recurring": True, "label": ["a=b", "c=d*"]}, page_size=1
     )

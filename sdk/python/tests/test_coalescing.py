@@ -8,8 +8,9 @@ import multiprocessing
 import os
 import threading
 import uuid
+from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any, Awaitable, Callable
+from typing import Any
 
 import httpx
 import pytest
@@ -294,10 +295,12 @@ def test_threads_share_a_request_and_survive_its_senders_interruption(
         for _ in range(5):
             calls.append(threads.submit(client.create_job, queue=queue))
             wait_until(
-                lambda: paths
-                and len(paths)
-                + sum(len(batch.calls) for batch in [*client._coalescer._open.values()])
-                == len(calls)
+                lambda: (
+                    paths
+                    and len(paths)
+                    + sum(len(batch.calls) for batch in [*client._coalescer._open.values()])
+                    == len(calls)
+                )
             )
         released.set()
         assert [call.exception(60) is not None for call in calls] == [

@@ -6,7 +6,8 @@ import asyncio
 import json
 import queue
 import threading
-from typing import Any, Iterator, Optional, Union
+from collections.abc import Iterator
+from typing import Any, Optional, Union
 
 import httpx
 import pytest

@@ -8,12 +8,13 @@ import json
 import os
 import sys
 from collections import Counter, OrderedDict, defaultdict, deque
-from datetime import date, datetime, time, timedelta, timezone
+from collections.abc import Callable
+from datetime import UTC, date, datetime, time, timedelta, timezone
 from decimal import Decimal
 from enum import Enum, Flag, IntEnum
 from pathlib import Path
 from types import GenericAlias
-from typing import Any, Callable, Generic, Literal, NamedTuple, Optional, TypeVar, Union
+from typing import Any, Generic, Literal, NamedTuple, Optional, TypeVar, Union
 from uuid import UUID, uuid4
 from zoneinfo import ZoneInfo
 
@@ -89,7 +90,7 @@ def named_tuple(hint: Any) -> Any:
 
 
 SERIALIZER = {"text": pydantic.field_serializer("item")(lambda self, value: "text")}
-OFFSETS = st.sampled_from([None, timezone.utc, timezone(timedelta(hours=5, minutes=30))])
+OFFSETS = st.sampled_from([None, UTC, timezone(timedelta(hours=5, minutes=30))])
 
 SUPPORTED_SCALARS = st.one_of(
     case(type(None), st.none()),

@@ -9,12 +9,13 @@ import ssl
 import threading
 import time
 import uuid
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any, Callable, Iterator, NamedTuple, Optional
+from typing import Any, NamedTuple, Optional
 
 import httpx
 import pytest
@@ -337,9 +338,11 @@ def test_waits_lengthen_with_their_number_and_leave_a_silent_node(harness: Harne
     silent = harness.script(None)
     opened = threading.Event()
     healthy = harness.serve(
-        lambda request: (200, b'{"state":"succeeded"}')
-        if "wait=0ms" in request.path and opened.wait(TIMEOUT)
-        else None
+        lambda request: (
+            (200, b'{"state":"succeeded"}')
+            if "wait=0ms" in request.path and opened.wait(TIMEOUT)
+            else None
+        )
     )
     client = harness.client(silent.url, healthy.url)
     calls = [
@@ -482,9 +485,8 @@ def cluster(harness: Harness, busy_node: str) -> Iterator[Any]:
     )
     running = harness.start(worker.run)
     state.create = lambda **options: admin.create_job(queue=queue, **{"lease": "10m", **options}).id
-    state.first_attempt_succeeded = (
-        lambda id: (job := admin.wait_for_job(id, timeout="30s")).state == "succeeded"
-        and job.attempt == 1
+    state.first_attempt_succeeded = lambda id: (
+        (job := admin.wait_for_job(id, timeout="30s")).state == "succeeded" and job.attempt == 1
     )
     yield state
     state.thawed.set()
@@ -508,8 +510,8 @@ def test_worker_keeps_its_lease_and_resumes_polling(cluster: Any) -> None:
 
 @pytest.mark.parametrize("action", ["/poll", "/report"])
 def test_job_whose_claim_response_is_lost_runs_once(cluster: Any, action: str) -> None:
-    cluster.freezes = (
-        lambda request, response: request.path.endswith(action) and b'"token"' in response
+    cluster.freezes = lambda request, response: (
+        request.path.endswith(action) and b'"token"' in response
     )
     ids = [cluster.create(retry={"attempts": 1}) for _ in range(2)]
     cluster.may_finish.set()

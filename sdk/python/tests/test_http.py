@@ -10,9 +10,10 @@ import socketserver
 import ssl
 import threading
 import time
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Any, Callable, Iterator, Optional
+from typing import Any, Optional
 
 import pytest
 from node import ADMIN, CLIENT_OPTIONS, TIMEOUT, BlockingClient

@@ -10,8 +10,9 @@ import re
 import threading
 import time
 import uuid
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack
-from typing import Any, Callable, Iterator, Optional
+from typing import Any, Optional
 
 import httpx
 import pytest

@@ -13,12 +13,13 @@ import threading
 import time
 import uuid
 from collections import Counter
+from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, closing, contextmanager, suppress
 from contextvars import ContextVar
 from datetime import timedelta
 from decimal import Decimal
 from functools import wraps
-from typing import Any, Callable, Iterator
+from typing import Any
 
 import pytest
 from node import TIMEOUT, wait_until

@@ -9,7 +9,7 @@ import socket
 import subprocess
 import sys
 import tempfile
-from datetime import datetime, timedelta, timezone
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import pytest
@@ -65,7 +65,7 @@ def test_async_advance_lets_the_event_loop_receive(boomerang_node: DevNode) -> N
                 delay="30d",
                 callback=f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}",
             )
-            await boomerang_node.advance_to_async(datetime(2100, 3, 30, tzinfo=timezone.utc))
+            await boomerang_node.advance_to_async(datetime(2100, 3, 30, tzinfo=UTC))
             assert not received
             assert (await boomerang_node.advance_async("2d")).month == 4
             assert len(received) == 1

@@ -11,10 +11,11 @@ import re
 import threading
 import time
 import uuid
-from datetime import datetime, timezone
+from collections.abc import Iterator
+from datetime import UTC, datetime
 from itertools import islice
 from pathlib import Path
-from typing import Any, Iterator, Optional
+from typing import Any, Optional
 
 import pytest
 from node import ADMIN, BlockingClient, Cluster, webhook_server
@@ -48,7 +49,7 @@ class Inbox:
         self.violations: list[str] = []
 
     def handle(self, delivery: Delivery) -> None:
-        if datetime.now(timezone.utc) < delivery.due:
+        if datetime.now(UTC) < delivery.due:
             self.violations.append(f"delivered before its due time: {delivery}")
         if delivery.fence <= self.fences.get(delivery.key, Fence(0, 0)):
             self.violations.append(f"fencing token did not increase: {delivery}")

@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import json
 from dataclasses import dataclass, field, replace
-from datetime import date, datetime, timedelta, timezone
+from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
 from enum import Enum
 from functools import partial, wraps
@@ -56,9 +56,7 @@ class Order:
     stock: dict[int, tuple[date, float]] = field(default_factory=dict)
 
 
-ORDER = Order(
-    datetime(2030, 1, 2, 3, 4, 5, 6, timezone.utc), [Line(Sku("tea"), Decimal("1.10"))], Color.RED
-)
+ORDER = Order(datetime(2030, 1, 2, 3, 4, 5, 6, UTC), [Line(Sku("tea"), Decimal("1.10"))], Color.RED)
 CIRCULAR: list[Any] = []
 CIRCULAR.append(CIRCULAR)
 CUSTOMER = Customer(customerId=uuid4(), limits=[Decimal("0.10")])
@@ -186,5 +184,5 @@ def test_result_type_comes_from_the_annotation() -> None:
     assert annotation(lambda: 1) is annotation(len) is Any
     with pytest.raises(TypeError, match="annotations of find: name 'NotImported'"):
         annotation(find, "id")
-    with pytest.raises(TypeError, match="complex.* cannot be stored as JSON"):
+    with pytest.raises(TypeError, match=r"complex.* cannot be stored as JSON"):
         converter(list[complex])

@@ -1,9 +1,7 @@
 """Only mypy and pyright read this file. Each fails if a line lacks the error that it ignores."""
 
 from dataclasses import dataclass
-from typing import Optional, Union
-
-from typing_extensions import assert_type
+from typing import Optional, Union, assert_type
 
 from boomerang_sdk import App, AsyncContext, ChildFailed, Context, JobDefinition, Signal
 

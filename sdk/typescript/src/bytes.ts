@@ -1,5 +1,3 @@
-import { platform } from "./platform.js";
-
 /** Each byte becomes a function argument, and runtimes limit the number of those. */
 const BYTES_PER_CALL = 8_192;
 const KEY_BYTES = 18;
@@ -40,10 +38,6 @@ export function binaryOr(base64: string | null | undefined, value: unknown): unk
   return typeof base64 === "string" ? fromBase64(base64) : value;
 }
 
-export function webCrypto(): Crypto {
-  return platform.crypto ?? crypto;
-}
-
 /** The calls that wait for a batch. They keep the current slot, so that the batch has only one. */
 export const waitingCalls = new Set<object>();
 
@@ -62,7 +56,7 @@ export function randomKey(): string {
     };
   }
   slotWindow.keysLeft--;
-  unusedKeys ||= toBase64(webCrypto().getRandomValues(new Uint8Array(KEY_BYTES * KEYS_PER_FETCH)));
+  unusedKeys ||= toBase64(crypto.getRandomValues(new Uint8Array(KEY_BYTES * KEYS_PER_FETCH)));
   const key = unusedKeys.slice(0, KEY_CHARS);
   unusedKeys = unusedKeys.slice(KEY_CHARS);
   return slotWindow.prefix + key;

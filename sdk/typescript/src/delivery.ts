@@ -1,4 +1,4 @@
-import { fromBase64, webCrypto } from "./bytes.js";
+import { fromBase64 } from "./bytes.js";
 import { checkOptions } from "./options.js";
 import { type Duration, toMillis } from "./times.js";
 
@@ -165,7 +165,7 @@ export async function verify(
   const signed = new Uint8Array(prefix.length + body.length);
   signed.set(prefix);
   signed.set(body, prefix.length);
-  const { subtle } = webCrypto();
+  const { subtle } = crypto;
   // Each is `v1,` and an HMAC-SHA256 in base64.
   const candidates = signatures
     .split(" ")

@@ -5,7 +5,7 @@
 // when the queues could not fill every slot. With `prefetch`, it claims more jobs than it has
 // slots, and a `PrefetchQueue` starts them.
 import { Batcher, jsonArray } from "./batcher.js";
-import { randomKey, utf8Length, webCrypto } from "./bytes.js";
+import { randomKey, utf8Length } from "./bytes.js";
 import { type Boomerang, NODES, SEND } from "./client.js";
 import { CodecError } from "./codec.js";
 import {
@@ -587,7 +587,7 @@ export class Worker {
 }
 
 function defaultId(): string {
-  const bytes = webCrypto().getRandomValues(new Uint8Array(3));
+  const bytes = crypto.getRandomValues(new Uint8Array(3));
   const random = Array.from(bytes, (byte) => byte.toString(16).padStart(2, "0")).join("");
   if (!platform.process) return `js-${random}`;
   const suffix = `-${platform.process.pid}-${random}`;

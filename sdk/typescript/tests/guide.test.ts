@@ -56,7 +56,7 @@ function bullmqGuideCode(): string {
 
 function toJavaScript(code: string): string {
   const { outputText } = ts.transpileModule(code, {
-    compilerOptions: { target: ts.ScriptTarget.ES2022, module: ts.ModuleKind.ES2022 },
+    compilerOptions: { target: ts.ScriptTarget.ES2024, module: ts.ModuleKind.ES2022 },
   });
   return outputText.replace(
     /"boomerang-sdk(?:\/(\w+))?"/g,
@@ -127,7 +127,7 @@ test("the framework's examples compile", () => {
   const program = ts.createProgram(files, {
     strict: true,
     module: ts.ModuleKind.NodeNext,
-    target: ts.ScriptTarget.ES2022,
+    target: ts.ScriptTarget.ES2024,
     typeRoots,
   });
   const sources = files.map((file) => program.getSourceFile(file));

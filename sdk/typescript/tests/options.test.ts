@@ -23,7 +23,7 @@ const OPTION_TYPES = new RegExp(
 const program = ts.createProgram(ENTRY_POINTS, {
   strict: true,
   module: ts.ModuleKind.NodeNext,
-  target: ts.ScriptTarget.ES2022,
+  target: ts.ScriptTarget.ES2024,
   types: [],
 });
 const checker = program.getTypeChecker();

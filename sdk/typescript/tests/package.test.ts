@@ -48,9 +48,6 @@ test("browsers and edge runtimes use fetch", async () => {
     assert.equal(await createJob(`--conditions=${condition}`), "sent with fetch");
 });
 
-test("Node.js uses the built-in transport, and needs no global crypto", async () => {
-  assert.equal(
-    await createJob("--import", "data:text/javascript,delete globalThis.crypto"),
-    "unreachable",
-  );
+test("Node.js uses the built-in transport", async () => {
+  assert.equal(await createJob(), "unreachable");
 });

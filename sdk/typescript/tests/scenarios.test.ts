@@ -61,7 +61,7 @@ class Inbox {
     timedOut.catch(() => {});
     const { value } = await Promise.race([this.#deliveries.next(), timedOut]);
     this.#unconsumed -= 1;
-    return value[0] as Delivery;
+    return value?.[0] as Delivery;
   }
 
   assertClean(): void {

@@ -3,7 +3,7 @@ import assert from "node:assert/strict";
 import { test } from "node:test";
 import { runInNewContext } from "node:vm";
 
-import fc from "fast-check";
+import * as fc from "fast-check";
 import { z } from "zod";
 
 import { Boomerang, type Schema, defineJob, defineSignal } from "../src/node/index.js";
@@ -150,7 +150,8 @@ test("JSON passes through payloads, steps, signals, children and results", async
     await call(identity, payload),
   ]);
   await start({ concurrency: 32 });
-  const relays = [undefined, null, "", "12", '"a"', ...fc.sample(json, 40)].map(async (value) => {
+  const samples = await fc.sample(json, { numRuns: 40 });
+  const relays = [undefined, null, "", "12", '"a"', ...samples].map(async (value) => {
     const job = await app.enqueue(relay, value);
     await job.signal("go", value);
     assert.deepEqual(await job.result(), Array(4).fill(value ?? null));

@@ -20,7 +20,6 @@ use rcgen::{
     Issuer, KeyPair, KeyUsagePurpose, date_time_ymd,
 };
 use rustls::RootCertStore;
-use rustls::crypto::ring;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::server::WebPkiClientVerifier;
@@ -286,10 +285,8 @@ fn is_trusted(authority: &str, certificate: &CertificateDer<'_>) -> Result<bool,
         CertificateDer::from_pem_slice(authority.as_bytes()).map_err(|error| error.to_string())?;
     let mut roots = RootCertStore::empty();
     roots.add(authority).map_err(|error| error.to_string())?;
-    let verifier = WebPkiClientVerifier::builder_with_provider(
-        Arc::new(roots),
-        Arc::new(ring::default_provider()),
-    );
+    let verifier =
+        WebPkiClientVerifier::builder_with_provider(Arc::new(roots), boomerang_tls::provider());
     let verifier = verifier.build().map_err(|error| error.to_string())?;
     Ok(verifier.verify_client_cert(certificate, &[], UnixTime::now()).is_ok())
 }

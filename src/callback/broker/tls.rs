@@ -47,9 +47,10 @@ fn trusting(
     for certificate in &pinned {
         roots.add(certificate.clone()).map_err(|error| Invalid::new("tls.ca", error))?;
     }
-    let issued = WebPkiServerVerifier::builder_with_provider(roots.into(), trust::provider())
-        .build()
-        .map_err(|error| Invalid::new("tls.ca", error))?;
+    let issued =
+        WebPkiServerVerifier::builder_with_provider(roots.into(), boomerang_tls::provider())
+            .build()
+            .map_err(|error| Invalid::new("tls.ca", error))?;
     let verifier = Arc::new(PinningVerifier { pinned, issued });
     Ok(trust::config_builder().dangerous().with_custom_certificate_verifier(verifier))
 }
@@ -73,7 +74,7 @@ fn client_identity(cert: &Secret, key: &Secret) -> Result<SingleCertAndKey, Inva
     let chain = certificates("tls.cert", cert)?;
     let key = PrivateKeyDer::from_pem_slice(key.expose().as_bytes())
         .ok()
-        .and_then(|key| trust::provider().key_provider.load_private_key(key).ok())
+        .and_then(|key| boomerang_tls::provider().key_provider.load_private_key(key).ok())
         .ok_or_else(|| {
             Invalid::new("tls.key", "must be an unencrypted private key in PEM format")
         })?;
@@ -143,7 +144,7 @@ impl ServerCertVerifier for PinningVerifier {
             return self.issued.verify_tls12_signature(message, certificate, signature);
         };
         // In TLS 1.2, a scheme can stand for several algorithms.
-        let schemes = trust::provider().signature_verification_algorithms.mapping;
+        let schemes = boomerang_tls::provider().signature_verification_algorithms.mapping;
         let scheme = schemes.iter().find(|(scheme, _)| *scheme == signature.scheme);
         let algorithms = scheme.map_or(&[][..], |(_, algorithms)| algorithms);
         let key = RawPublicKeyEntity::try_from(&key).map_err(|_| CertificateError::BadEncoding)?;
@@ -165,7 +166,7 @@ impl ServerCertVerifier for PinningVerifier {
         let Some(key) = self.pinned_key(certificate) else {
             return self.issued.verify_tls13_signature(message, certificate, signature);
         };
-        let algorithms = trust::provider().signature_verification_algorithms;
+        let algorithms = boomerang_tls::provider().signature_verification_algorithms;
         verify_tls13_signature_with_raw_key(message, &key, signature, &algorithms)
     }
 
@@ -210,9 +211,9 @@ mod tests {
         let mut errors = Vec::new();
         for version in [&TLS12, &TLS13] {
             let key = PrivateKeyDer::Pkcs8(key.serialize_der().into());
-            let key = trust::provider().key_provider.load_private_key(key).unwrap();
+            let key = boomerang_tls::provider().key_provider.load_private_key(key).unwrap();
             let identity = CertifiedKey::new(vec![served.to_vec().into()], key);
-            let server = ServerConfig::builder_with_provider(trust::provider())
+            let server = ServerConfig::builder_with_provider(boomerang_tls::provider())
                 .with_protocol_versions(&[version])
                 .unwrap()
                 .with_no_client_auth()

@@ -8,7 +8,6 @@ use boomerang_base::certs::files::TlsFiles;
 use boomerang_cluster::Placement;
 use boomerang_core::time_format::format_instant;
 use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
-use rustls::crypto::ring;
 use rustls::pki_types::{ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
 use rustls::sign::CertifiedKey;
@@ -70,7 +69,7 @@ fn certificate(verifier: Verifier, files: &TlsFiles, hosts: &[String]) -> Vec<Fi
         return vec![Finding::failed(name, "not a valid X.509 v3 certificate", unreadable)];
     };
     let now = UnixTime::now();
-    let provider = ring::default_provider();
+    let provider = boomerang_tls::provider();
     let (expiry, is_current) = expiry(name, validity, now.as_secs(), verifier);
     let mut problems = Vec::new();
     if let Err(error) =

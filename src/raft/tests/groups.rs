@@ -301,7 +301,7 @@ pub async fn serve_until_killed(dir: &Path, seed: u64) {
     let writers = models(seed, KILLED_SHARDS).into_iter().map(|(id, mut model)| {
         let group = node.groups.get(id).unwrap();
         tokio::spawn(async move {
-            for count in 1u64.. {
+            for count in 1..u64::MAX {
                 propose(&group, model.next_batch()).await;
                 report(&format!("acknowledged {} {count}", id.0));
             }

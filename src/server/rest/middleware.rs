@@ -29,7 +29,7 @@ const ID_BYTES_MAX: usize = 128;
 /// Number of random bytes in a generated request ID.
 const ID_BYTES: usize = 8;
 /// Smaller bodies cost more to compress than to send.
-const COMPRESSION_MIN_BYTES: u16 = 4 * 1024;
+const COMPRESSION_MIN_BYTES: u64 = 4 * 1024;
 
 /// Adds the client's request ID, or a generated one, to the response and to the request's tracing
 /// span.

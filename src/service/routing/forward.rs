@@ -211,10 +211,10 @@ pub(super) fn fetch_part<'a>(
                     .collect();
                 let resume_after =
                     (!part.resume_after.is_empty()).then(|| part.resume_after.to_vec());
-                let slot_ranges = part
-                    .slots
-                    .chunks_exact(2)
-                    .map(|pair| Some((pair[0].try_into().ok()?, pair[1].try_into().ok()?)));
+                let (pairs, _) = part.slots.as_chunks();
+                let slot_ranges = pairs
+                    .iter()
+                    .map(|&[first, last]| Some((first.try_into().ok()?, last.try_into().ok()?)));
                 let slots = slot_ranges
                     .collect::<Option<Vec<(u16, u16)>>>()
                     .and_then(|rows| SlotSet::try_from(rows).ok());

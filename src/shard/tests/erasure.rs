@@ -56,7 +56,7 @@ fn items(rows: &MemoryRows, (key, value): (&str, &str)) -> BTreeMap<Key, bool> {
         let tags = match StateKey::parse(row_key.as_ref()).unwrap().1 {
             StateKey::Task(_) => {
                 let task: TaskRow = codec::decode(row).unwrap();
-                Some(task.tags).filter(|_| !task.kind.is_internal())?
+                (!task.kind.is_internal()).then_some(task.tags)?
             }
             StateKey::DeadLetter(_) => codec::decode::<DeadLetterRow>(row).unwrap().tags,
             StateKey::Job(_) => Some(codec::decode::<rows::jobs::JobRow>(row).unwrap().spec.tags),

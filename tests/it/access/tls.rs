@@ -105,7 +105,7 @@ fn tls_listeners_reject_plaintext() {
     assert_ne!(without_ca.code, Some(0), "{without_ca:?}");
     let health = block_on(async {
         let ca = reqwest::Certificate::from_pem(&std::fs::read(&ca).unwrap()).unwrap();
-        let _ = rustls::crypto::ring::default_provider().install_default();
+        boomerang_tls::install_provider();
         let client = reqwest::Client::builder().tls_certs_only([ca]).build().unwrap();
         client
             .get(format!("https://localhost:{}/healthz", http.port()))
@@ -284,8 +284,8 @@ fn certificate_session(node: &NodeProcess, dir: &Path, name: &str) -> io::Result
     let mut roots = rustls::RootCertStore::empty();
     roots.add(certificate("ca.pem")).unwrap();
     let key = PrivateKeyDer::from_pem_file(dir.join(format!("{name}.key"))).unwrap();
-    let provider = rustls::crypto::ring::default_provider();
-    let config = rustls::ClientConfig::builder_with_provider(provider.into())
+    let provider = boomerang_tls::provider();
+    let config = rustls::ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .unwrap()
         .with_root_certificates(roots)

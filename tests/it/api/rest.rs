@@ -19,7 +19,7 @@ use boomerang_receiver::{Received, Receiver, Reply};
 
 /// Returns an HTTP client. reqwest requires a TLS crypto provider even for plain HTTP.
 pub fn client() -> Client {
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    boomerang_tls::install_provider();
     // A node closes a connection that is idle for 10 s, which a blocked runtime would not notice.
     Client::builder().pool_idle_timeout(Duration::from_secs(2)).build().unwrap()
 }

@@ -188,7 +188,7 @@ impl Inbox {
         }
         let rejection =
             self.rejections_left
-                .fetch_update(Ordering::SeqCst, Ordering::SeqCst, |left| left.checked_sub(1));
+                .try_update(Ordering::SeqCst, Ordering::SeqCst, |left| left.checked_sub(1));
         if rejection.is_ok() { Reply::reject("rejected by the scenario") } else { Reply::Accept }
     }
 }

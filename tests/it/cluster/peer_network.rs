@@ -1247,7 +1247,7 @@ impl Peer for SilentPeer {
         }
         let responses_left = self.responses_left.clone();
         let responses = requests.filter_map(move |_| {
-            let left = responses_left.fetch_update(Relaxed, Relaxed, |left| left.checked_sub(1));
+            let left = responses_left.try_update(Relaxed, Relaxed, |left| left.checked_sub(1));
             std::future::ready(left.ok().map(|_| Ok(accepted(None))))
         });
         Ok(Response::new(responses.boxed()))

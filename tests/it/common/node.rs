@@ -291,7 +291,7 @@ impl NodeProcess {
         let kib = status
             .lines()
             .find_map(|line| line.strip_prefix("VmRSS:")?.trim().strip_suffix(" kB")?.parse().ok());
-        1024 * kib.map_or(0, |kib: u64| kib)
+        1024 * kib.unwrap_or(0u64)
     }
 
     /// Whether a graceful shutdown gave up waiting for callbacks or client connections.

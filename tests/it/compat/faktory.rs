@@ -357,9 +357,7 @@ fn listener_accepts_tls_and_plaintext_if_allowed() {
     let node = NodeProcess::start_dev_with(&[&FLAGS[..], &tls].concat());
     let mut roots = rustls::RootCertStore::empty();
     roots.add(CertificateDer::from_pem_file(ca).unwrap()).unwrap();
-    let config = rustls::ClientConfig::builder_with_provider(Arc::new(
-        rustls::crypto::ring::default_provider(),
-    ));
+    let config = rustls::ClientConfig::builder_with_provider(boomerang_tls::provider());
     let config =
         config.with_safe_default_protocol_versions().unwrap().with_root_certificates(roots);
     let config = Arc::new(config.with_no_client_auth());

@@ -327,7 +327,7 @@ async fn failing_scheduled_backup_raises_alarm_until_it_succeeds() {
     let node = NodeProcess::start(&flags);
     node.wait_for_metric("boomerang_backup_failing", 1.0);
     assert!(node.metric("boomerang_backup_failures_total") >= 1.0);
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    boomerang_tls::install_provider();
     let client = reqwest::Client::builder().no_proxy().build().unwrap();
     let request = client.get(format!("http://{}/v1/alarms", node.started.http));
     let response = request.basic_auth("admin", Some(ADMIN_PASSWORD)).send().await.unwrap();

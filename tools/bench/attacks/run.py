@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Attacks three nodes from one namespace, and measures the effect on another namespace.
 
-docs/operations/performance.md has the method. Needs Linux and Python 3.11. BIN is the directory of
+docs/operations/performance.md has the method. Needs Linux and Python 3.15. BIN is the directory of
 `boomerang` (default: target/release). Exits with status 1 if a node exceeds its memory limit or
 dies, a task of the victim is rejected or lost, the administrator fails, or an attack has no effect.
 """

@@ -1,6 +1,6 @@
 module boomerang/faults
 
-go 1.24
+go 1.27
 
 require example.com/boomerang v0.0.0
 

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Measures what waiting jobs cost one node: memory, and the speed of other work.
 
-docs/operations/performance.md has the method. Needs Linux and Python 3.11. BIN is the directory of
+docs/operations/performance.md has the method. Needs Linux and Python 3.15. BIN is the directory of
 `boomerang` (default: target/release). Exits with status 1 if a goal is missed.
 """
 

@@ -80,12 +80,6 @@ const stepSystems = {
     return (payload) => app.enqueue(job, payload);
   },
   async restate(body) {
-    // Restate's SDK needs this, and Node.js 20 lacks it.
-    Promise.withResolvers ??= () => {
-      const parts = {};
-      parts.promise = new Promise((resolve, reject) => Object.assign(parts, { resolve, reject }));
-      return parts;
-    };
     const restate = await import("@restatedev/restate-sdk");
     const { connect } = await import("@restatedev/restate-sdk-clients");
     const service = restate.service({ name: "bench", handlers: { run: (ctx, payload) => body((name, action) => ctx.run(name, action), payload) } });

@@ -18,7 +18,8 @@ const ADMINISTRATOR_SUFFIX: &str = "#administrator";
 name!(
     /// Name of a destination within its namespace. Has 1 to 64 letters, digits and `-_.`, and
     /// starts with a letter, a digit or `_`, so it is safe to use in a path.
-    DestinationName, check_name
+    DestinationName,
+    check_name
 );
 
 fn check_name(text: &str) -> Result<(), Invalid> {

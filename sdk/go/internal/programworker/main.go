@@ -96,14 +96,12 @@ func (a *attempt) perform(ctx context.Context, action action) (any, error) {
 		ctx, cancel := context.WithCancelCause(ctx)
 		defer cancel(nil)
 		for i, branch := range action.Branches {
-			group.Add(1)
-			go func() {
-				defer group.Done()
+			group.Go(func() {
 				values[i], errs[i] = a.run(ctx, branch)
 				if action.FailsFast && errs[i] != nil {
 					cancel(errs[i])
 				}
-			}()
+			})
 		}
 		group.Wait()
 		if action.FailsFast {

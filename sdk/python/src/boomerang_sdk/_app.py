@@ -4,20 +4,15 @@ from __future__ import annotations
 
 import inspect
 import logging
+from annotationlib import Format
+from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
 from typing import (
-    TYPE_CHECKING,
     Any,
-    Awaitable,
-    Callable,
-    Collection,
-    Iterator,
-    Mapping,
-    Optional,
     Protocol,
     TypeVar,
-    Union,
+    Unpack,
     cast,
     overload,
 )
@@ -47,17 +42,12 @@ from ._worker_async import AsyncWorker
 from .errors import TooLate
 from .models import Created, Job, JobScheduleOptions, NewJob
 
-if TYPE_CHECKING:
-    import typing_extensions
-    from typing_extensions import Unpack
-
-    _Result = typing_extensions.TypeVar("_Result", default=None)
-
+_Result = TypeVar("_Result", default=None)
 P = TypeVar("P")
 R = TypeVar("R", covariant=True)
 _Enqueue = TypeVar("_Enqueue", bound=Callable[[list[NewJob], Any], Any])
 _Execute = TypeVar("_Execute", bound=Callable[[Any, Any, Any], Any])
-_Handler = Union[Callable[[Context, P], R], Callable[[AsyncContext, P], Awaitable[R]]]
+_Handler = Callable[[Context, P], R] | Callable[[AsyncContext, P], Awaitable[R]]
 
 
 class _Decorator(Protocol):
@@ -94,9 +84,7 @@ class App:
     Each handler, middleware, step function and codec may be blocking or `async`.
     """
 
-    def __init__(
-        self, client: Optional[Boomerang] = None, *, codec: Optional[Codec] = None
-    ) -> None:
+    def __init__(self, client: Boomerang | None = None, *, codec: Codec | None = None) -> None:
         """
         client: by default, one for the comma-separated addresses in `BOOMERANG_URL`, with
             `BOOMERANG_TOKEN` or `BOOMERANG_CLIENT` and `BOOMERANG_PASSWORD`, and
@@ -125,9 +113,9 @@ class App:
     def job(
         self,
         *,
-        name: Optional[str] = None,
-        key: Optional[Callable[[object], str]] = None,
-        concurrency_key: Optional[Callable[[object], str]] = None,
+        name: str | None = None,
+        key: Callable[[object], str] | None = None,
+        concurrency_key: Callable[[object], str] | None = None,
         **defaults: Unpack[JobDefaults],
     ) -> _Decorator: ...
 
@@ -136,9 +124,9 @@ class App:
         self,
         payload: type[P] = ...,
         *,
-        name: Optional[str] = None,
-        key: Optional[Callable[[P], str]] = None,
-        concurrency_key: Optional[Callable[[P], str]] = None,
+        name: str | None = None,
+        key: Callable[[P], str] | None = None,
+        concurrency_key: Callable[[P], str] | None = None,
         on_failure: JobDefinition[P, Any],
         **defaults: Unpack[JobDefaults],
     ) -> _DecoratorFor[P]: ...
@@ -148,13 +136,13 @@ class App:
         self,
         payload: type[P],
         *,
-        name: Optional[str] = None,
-        key: Optional[Callable[[P], str]] = None,
-        concurrency_key: Optional[Callable[[P], str]] = None,
+        name: str | None = None,
+        key: Callable[[P], str] | None = None,
+        concurrency_key: Callable[[P], str] | None = None,
         **defaults: Unpack[JobDefaults],
     ) -> _DecoratorFor[P]: ...
 
-    def job(self, payload: Any = Any, *, name: Optional[str] = None, **options: Any) -> Any:
+    def job(self, payload: Any = Any, *, name: str | None = None, **options: Any) -> Any:
         """Returns a decorator that declares a job. The handler's annotations give its types.
 
         payload: the payload's type, which a type checker needs for `key` and `concurrency_key`.
@@ -181,11 +169,11 @@ class App:
         self,
         name: str,
         payload: type[P],
-        result: Optional[type[_Result]] = None,
+        result: type[_Result] | None = None,
         *,
-        key: Optional[Callable[[P], str]] = None,
-        concurrency_key: Optional[Callable[[P], str]] = None,
-        on_failure: Optional[JobDefinition[P, Any]] = None,
+        key: Callable[[P], str] | None = None,
+        concurrency_key: Callable[[P], str] | None = None,
+        on_failure: JobDefinition[P, Any] | None = None,
         **defaults: Unpack[JobDefaults],
     ) -> JobDefinition[P, _Result]:
         """Declares a job without a handler. Workers serve it only once `implement` has added one.
@@ -274,7 +262,7 @@ class App:
         worker._registration.prepare = self.put_schedules_async
         return worker
 
-    def _preferred_worker(self, **options: Unpack[WorkerOptions]) -> Union[Worker, AsyncWorker]:
+    def _preferred_worker(self, **options: Unpack[WorkerOptions]) -> Worker | AsyncWorker:
         """Returns the kind of worker that switches threads least often."""
         if any(job._is_async for job in self._jobs.values()):
             return self.async_worker(**options)
@@ -302,7 +290,8 @@ def _check_declaration(options: Mapping[str, Any]) -> None:
 
 def _payload_parameter(name: str, handler: Callable[..., Any]) -> str:
     """Checks the handler's signature."""
-    parameters = list(inspect.signature(handler).parameters.values())
+    signature = inspect.signature(handler, annotation_format=Format.FORWARDREF)
+    parameters = list(signature.parameters.values())
     if len(parameters) != 2:
         raise TypeError(
             f"job {name!r}: the handler must take a context and a payload, "
@@ -310,7 +299,8 @@ def _payload_parameter(name: str, handler: Callable[..., Any]) -> str:
         )
     # With the wrong context, a type checker would not notice a step that is never awaited.
     wrong = Context if is_async(handler) else AsyncContext
-    if parameters[0].annotation in (wrong, wrong.__name__):
+    written = parameters[0].annotation
+    if getattr(written, "__forward_arg__", written) in (wrong, wrong.__name__):
         raise TypeError(
             f"job {name!r}: an `async def` handler takes an AsyncContext, and any other a Context"
         )
@@ -327,12 +317,12 @@ class JobDefinition(JobCalls[P, R], AsyncJobCalls[P, R]):
         payload: Any,
         result: Any,
         defaults: JobDefaults,
-        computed: Mapping[str, Optional[Callable[[P], str]]],
-        on_failure: Optional[JobDefinition[P, Any]],
+        computed: Mapping[str, Callable[[P], str] | None],
+        on_failure: JobDefinition[P, Any] | None,
     ) -> None:
         self.name = name
         self.queue = defaults.get("queue", "default")
-        self.handler: Optional[Callable[..., Any]] = None
+        self.handler: Callable[..., Any] | None = None
         self._is_async = False
         self._app = app
         self._defaults: dict[str, Any] = dict(defaults)
@@ -361,7 +351,7 @@ class JobDefinition(JobCalls[P, R], AsyncJobCalls[P, R]):
         self._is_async = is_async(handler)
         return self
 
-    def handle(self, id: str, *, queue: Optional[str] = None) -> JobHandle[R]:
+    def handle(self, id: str, *, queue: str | None = None) -> JobHandle[R]:
         """Returns a handle for a job ID, or for `key:KEY`. `queue` overrides the declared one."""
         is_key = id.startswith("key:")
         return JobHandle(self, id, (queue or self.queue) if is_key else None)
@@ -407,7 +397,7 @@ class JobDefinition(JobCalls[P, R], AsyncJobCalls[P, R]):
         }
         return {**defaults, **options, "handler": self.name}
 
-    def _run(self, for_async: bool, job: Job, lease: Union[Lease, AsyncLease]) -> Any:
+    def _run(self, for_async: bool, job: Job, lease: Lease | AsyncLease) -> Any:
         """A worker's handler, which returns an awaitable if the worker is async."""
         runtime = AsyncRuntime if for_async else Runtime
         log = runtime.from_any_thread(lease.log)
@@ -424,8 +414,8 @@ class JobHandle(HandleCalls[R], AsyncHandleCalls[R]):
         self,
         job: JobDefinition[Any, R],
         id: str,
-        queue: Optional[str] = None,
-        created: Optional[Created] = None,
+        queue: str | None = None,
+        created: Created | None = None,
     ) -> None:
         self.id = id
         self.created = created

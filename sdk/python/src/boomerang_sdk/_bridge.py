@@ -13,10 +13,11 @@ import contextvars
 import inspect
 import os
 import threading
+from collections.abc import Awaitable, Callable, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
-from functools import lru_cache, partial
-from typing import Any, Awaitable, Callable, Optional, Sequence, cast
+from functools import cache, partial
+from typing import Any, cast
 from weakref import WeakKeyDictionary
 
 from ._client import Boomerang
@@ -25,9 +26,9 @@ from ._concurrency import AsyncInterruptible, AsyncRuntime, Background, Executor
 from ._output import Stopped
 
 _Function = Callable[..., Any]
-_Cancellations = Optional[list[BaseException]]
+_Cancellations = list[BaseException] | None
 
-_calling_loop: contextvars.ContextVar[Optional[asyncio.AbstractEventLoop]] = contextvars.ContextVar(
+_calling_loop: contextvars.ContextVar[asyncio.AbstractEventLoop | None] = contextvars.ContextVar(
     "calling_loop", default=None
 )
 # By process ID.
@@ -44,7 +45,7 @@ def is_async(function: _Function) -> bool:
 
 
 # Threads do not survive a fork, so each process has its own.
-@lru_cache(maxsize=None)
+@cache
 def _executor(pid: int) -> Executor:
     return Executor()
 

@@ -7,18 +7,13 @@ import secrets
 import ssl
 import time
 import uuid
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from datetime import datetime
 from time import monotonic
 from typing import (
     TYPE_CHECKING,
     Any,
-    Callable,
-    Iterable,
-    Iterator,
-    Mapping,
-    Optional,
-    Sequence,
-    Union,
+    Unpack,
 )
 from urllib.parse import quote
 
@@ -90,8 +85,6 @@ from .models import (
 )
 
 if TYPE_CHECKING:
-    from typing_extensions import Unpack
-
     from . import _wire
 
 # Short enough to stay below typical proxy timeouts.
@@ -118,18 +111,18 @@ class Boomerang:
 
     def __init__(
         self,
-        url: Union[str, Sequence[str]] = "http://127.0.0.1:9974",
+        url: str | Sequence[str] = "http://127.0.0.1:9974",
         *,
-        client: Optional[str] = None,
-        password: Optional[str] = None,
-        key: Union[str, Callable[[], str], None] = None,
-        namespace: Optional[str] = None,
+        client: str | None = None,
+        password: str | None = None,
+        key: str | Callable[[], str] | None = None,
+        namespace: str | None = None,
         timeout: Duration = "30s",
         attempt_timeout: Duration = "10s",
-        hedge_delay: Optional[Duration] = "400ms",
+        hedge_delay: Duration | None = "400ms",
         redirects: bool = False,
-        ssl_context: Optional[ssl.SSLContext] = None,
-        proxy: Optional[str] = None,
+        ssl_context: ssl.SSLContext | None = None,
+        proxy: str | None = None,
     ) -> None:
         """
         url: HTTP address of one or more nodes. Any node can serve any request.
@@ -167,7 +160,7 @@ class Boomerang:
             raise ValueError("hedge_delay must be greater than 0: to turn off hedging, pass None")
         self._redirects = redirects
         self._http = Http(self._nodes.urls, ssl_context, proxy)
-        self._coalescer: Optional[Coalescer] = None
+        self._coalescer: Coalescer | None = None
         self._long_polls: set[object] = set()
 
     def __enter__(self) -> Boomerang:
@@ -190,7 +183,7 @@ class Boomerang:
         check_options(options, TaskOptions)
         return self._create("tasks", _requests.new_task({"payload": payload, **options}))
 
-    def create_tasks(self, tasks: Iterable[NewTask]) -> list[Union[Created, BoomerangError]]:
+    def create_tasks(self, tasks: Iterable[NewTask]) -> list[Created | BoomerangError]:
         """Creates tasks in batches of up to 1,000 tasks or 1 MB.
 
         Returns one result or error per task, in input order. Tasks that fail with a transient
@@ -241,7 +234,7 @@ class Boomerang:
                 yield Task.of(task)
 
     def update_task(
-        self, id: str, *, expected_version: Optional[int] = None, **fields: Unpack[TaskUpdate]
+        self, id: str, *, expected_version: int | None = None, **fields: Unpack[TaskUpdate]
     ) -> Updated:
         """Updates the given fields. Raises `TooLate` if the task is running or has finished.
 
@@ -355,10 +348,10 @@ class Boomerang:
     def preview_schedule(
         self,
         *,
-        name: Optional[str] = None,
-        from_: Optional[Instant] = None,
+        name: str | None = None,
+        from_: Instant | None = None,
         limit: int = 10,
-        viewer_zone: Optional[str] = None,
+        viewer_zone: str | None = None,
         **timetable: Unpack[Timetable],
     ) -> Preview:
         """Computes the due times strictly after `from_` (default: now). Stores nothing.
@@ -377,9 +370,9 @@ class Boomerang:
         self,
         name: str,
         *,
-        from_: Optional[Instant] = None,
+        from_: Instant | None = None,
         limit: int = 10,
-        viewer_zone: Optional[str] = None,
+        viewer_zone: str | None = None,
     ) -> Preview:
         """Like `preview_schedule`, but for a stored schedule."""
         query = {"from": from_, "limit": limit, "viewer_zone": viewer_zone}
@@ -403,7 +396,7 @@ class Boomerang:
         response = self._request("POST", path, time_range)
         return int(response["occurrences"])
 
-    def pause_schedule(self, name: str, *, note: Optional[str] = None) -> Paused:
+    def pause_schedule(self, name: str, *, note: str | None = None) -> Paused:
         """Pauses a schedule. Due times that pass while it is paused are skipped.
 
         note: appears as `pause_note` until the schedule is resumed.
@@ -451,7 +444,7 @@ class Boomerang:
         return Destination.of(self._request("POST", resource_path("destinations", name, "/resume")))
 
     def events(
-        self, filter: EventFilter = {}, *, after: Optional[str] = None, include_past: bool = False
+        self, filter: EventFilter = {}, *, after: str | None = None, include_past: bool = False
     ) -> Events:
         """Streams new events until the stream is stopped.
 
@@ -465,7 +458,7 @@ class Boomerang:
         return Events(self, filter, after, include_past)
 
     def list_events(
-        self, filter: EventFilter = {}, *, after: Optional[str] = None, limit: int = 100
+        self, filter: EventFilter = {}, *, after: str | None = None, limit: int = 100
     ) -> EventPage:
         """Returns one page of the recent events that the node retains, oldest first.
 
@@ -520,7 +513,7 @@ class Boomerang:
         return self._bulk("/v1/dead-letters/purge", filter, all, dry_run, wait)
 
     def create_job(
-        self, payload: Any = "", *, traceparent: Optional[str] = None, **options: Unpack[JobOptions]
+        self, payload: Any = "", *, traceparent: str | None = None, **options: Unpack[JobOptions]
     ) -> Created:
         """Adds a job to a queue. Returns once a quorum of nodes has it on disk.
 
@@ -532,18 +525,18 @@ class Boomerang:
             "jobs", _requests.with_idempotency_key({"payload": payload, **options}), traceparent
         )
 
-    def create_jobs(self, jobs: Iterable[NewJob]) -> list[Union[Created, BoomerangError]]:
+    def create_jobs(self, jobs: Iterable[NewJob]) -> list[Created | BoomerangError]:
         """Like `create_tasks`, but for jobs. Each batch holds jobs of one queue, in input order."""
         return self._create_all(
             "jobs", (_requests.with_idempotency_key(check_options(job, NewJob)) for job in jobs)
         )
 
-    def get_job(self, id: str, *, queue: Optional[str] = None) -> Job:
+    def get_job(self, id: str, *, queue: str | None = None) -> Job:
         """Returns a job's current state. Finished jobs are retained for the queue's `keep` time."""
         return Job.of(self._request("GET", resource_path("jobs", id), query={"queue": queue}))
 
     def wait_for_job(
-        self, id: str, *, timeout: Optional[Duration] = None, queue: Optional[str] = None
+        self, id: str, *, timeout: Duration | None = None, queue: str | None = None
     ) -> Job:
         """Waits for a job to finish and returns it with its `result`.
 
@@ -558,7 +551,7 @@ class Boomerang:
             for job in page["jobs"]:
                 yield Job.of(job)
 
-    def list_job_attempts(self, id: str, *, queue: Optional[str] = None) -> list[JobAttempt]:
+    def list_job_attempts(self, id: str, *, queue: str | None = None) -> list[JobAttempt]:
         """Returns a job's attempts, newest first."""
         response = self._request(
             "GET", resource_path("jobs", id, "/attempts"), query={"queue": queue}
@@ -571,7 +564,7 @@ class Boomerang:
         *,
         without_results: bool = False,
         page_size: int = 100,
-        queue: Optional[str] = None,
+        queue: str | None = None,
     ) -> Iterator[JobStep]:
         """Lists the durable steps that a job's handler has stored."""
         if is_key(id):
@@ -588,8 +581,8 @@ class Boomerang:
         name: str,
         payload: Any = None,
         *,
-        idempotency_key: Optional[str] = None,
-        queue: Optional[str] = None,
+        idempotency_key: str | None = None,
+        queue: str | None = None,
     ) -> None:
         """Sends a signal, which is kept until the job waits. Raises `TooLate` once it has ended."""
         path = resource_path("jobs", id, f"/signals/{quote(name, safe='')}")
@@ -609,7 +602,7 @@ class Boomerang:
         self._request("POST", resource_path("jobs", id, "/suspend"), {"token": token})
 
     def update_job(
-        self, id: str, *, queue: Optional[str] = None, **fields: Unpack[JobChange]
+        self, id: str, *, queue: str | None = None, **fields: Unpack[JobChange]
     ) -> Rescheduled:
         """Updates the given fields. Raises `TooLate` if the job is running or has finished."""
         check_options(fields, JobChange)
@@ -618,7 +611,7 @@ class Boomerang:
             self._request("PATCH", resource_path("jobs", id), body, query={"queue": queue})
         )
 
-    def cancel_job(self, id: str, *, queue: Optional[str] = None) -> Cancelled:
+    def cancel_job(self, id: str, *, queue: str | None = None) -> Cancelled:
         """Cancels a job, so that no worker starts it again. Check `in_flight` in the result.
 
         Raises `TooLate` if the job has already succeeded or failed.
@@ -626,7 +619,7 @@ class Boomerang:
         path = resource_path("jobs", id, "/cancel")
         return Cancelled.of(self._request("POST", path, query={"queue": queue}))
 
-    def retry_job(self, id: str, *, queue: Optional[str] = None) -> Retried:
+    def retry_job(self, id: str, *, queue: str | None = None) -> Retried:
         """Makes a job due now. A failed or cancelled job gets all its attempts again.
 
         A `retrying` job skips its backoff. Raises `Conflict` if the job is in any other state.
@@ -653,9 +646,9 @@ class Boomerang:
         self,
         id: str,
         *,
-        claim: Optional[int] = None,
+        claim: int | None = None,
         follow: bool = False,
-        queue: Optional[str] = None,
+        queue: str | None = None,
     ) -> Iterator[LogChunk]:
         """Reads the retained log of one attempt.
 
@@ -701,9 +694,9 @@ class Boomerang:
         self,
         name: str,
         *,
-        key: Optional[str] = None,
+        key: str | None = None,
         overridden: bool = False,
-        limit: Optional[int] = None,
+        limit: int | None = None,
     ) -> list[QueueKey]:
         """Returns a queue's concurrency keys, with the longest backlog first.
 
@@ -740,7 +733,7 @@ class Boomerang:
         self._request("POST", resource_path("workers", id, "/resume"))
 
     def put_workflow(
-        self, workflow: Workflow, *, secret: Optional[str] = None, validate_only: bool = False
+        self, workflow: Workflow, *, secret: str | None = None, validate_only: bool = False
     ) -> StoredWorkflow:
         """Validates a definition and stores it as a new version if it differs from the latest.
 
@@ -753,7 +746,7 @@ class Boomerang:
             self._request("PUT", path, workflow.definition, query=query, headers=headers)
         )
 
-    def get_workflow(self, name: str, *, version: Optional[int] = None) -> StoredWorkflow:
+    def get_workflow(self, name: str, *, version: int | None = None) -> StoredWorkflow:
         return StoredWorkflow.of(
             self._request("GET", resource_path("workflows", name), query={"version": version})
         )
@@ -777,7 +770,7 @@ class Boomerang:
         return RunCreated.of(self._request("POST", "/v1/runs", body, idempotent=True))
 
     def publish_workflow_event(
-        self, event: str, input: Any = None, *, idempotency_key: Optional[str] = None
+        self, event: str, input: Any = None, *, idempotency_key: str | None = None
     ) -> list[EventRun]:
         """Starts a run of every workflow that has this event in its `events`."""
         body = _requests.with_idempotency_key({"input": input, "idempotency_key": idempotency_key})
@@ -786,11 +779,11 @@ class Boomerang:
         )
         return [EventRun.of(item) for item in response["runs"]]
 
-    def get_run(self, id: str, *, workflow: Optional[str] = None) -> Run:
+    def get_run(self, id: str, *, workflow: str | None = None) -> Run:
         return Run.of(self._request("GET", resource_path("runs", id), query={"workflow": workflow}))
 
     def wait_for_run(
-        self, id: str, *, timeout: Optional[Duration] = None, workflow: Optional[str] = None
+        self, id: str, *, timeout: Duration | None = None, workflow: str | None = None
     ) -> Run:
         """Waits for a run to finish and returns it with its `output`.
 
@@ -811,7 +804,7 @@ class Boomerang:
         filter: StepFilter = {},
         *,
         page_size: int = 100,
-        workflow: Optional[str] = None,
+        workflow: str | None = None,
     ) -> Iterator[RunStep]:
         check_options(filter, StepFilter)
         for page in self._pages(
@@ -821,7 +814,7 @@ class Boomerang:
                 yield RunStep.of(item)
 
     def get_run_history(
-        self, id: str, *, page_size: int = 100, workflow: Optional[str] = None
+        self, id: str, *, page_size: int = 100, workflow: str | None = None
     ) -> Iterator[RunHistoryEntry]:
         """Lists a run's history entries, oldest first."""
         for page in self._pages(
@@ -834,9 +827,9 @@ class Boomerang:
         self,
         id: str,
         *,
-        delay: Optional[Duration] = None,
-        due: Optional[Instant] = None,
-        workflow: Optional[str] = None,
+        delay: Duration | None = None,
+        due: Instant | None = None,
+        workflow: str | None = None,
     ) -> Rescheduled:
         """Changes a run's due time. Raises `TooLate` once the run has started."""
         body = _requests.to_wire({"delay": delay, "due": due})
@@ -848,9 +841,9 @@ class Boomerang:
         self,
         id: str,
         *,
-        step: Optional[str] = None,
-        reason: Optional[str] = None,
-        workflow: Optional[str] = None,
+        step: str | None = None,
+        reason: str | None = None,
+        workflow: str | None = None,
     ) -> RunCancelled:
         """Cancels a run, or one of its steps. Compensations and the `finally` step still run.
 
@@ -860,7 +853,7 @@ class Boomerang:
         return RunCancelled.of(self._control_run(id, workflow, "/cancel", body))
 
     def retry_run(
-        self, id: str, *, step: Optional[str] = None, workflow: Optional[str] = None
+        self, id: str, *, step: str | None = None, workflow: str | None = None
     ) -> Retried:
         """Restarts a finished run.
 
@@ -884,15 +877,15 @@ class Boomerang:
         check_options(filter, RunFilter)
         return self._bulk("/v1/runs/retry", filter, all, dry_run, wait)
 
-    def pause_run(self, id: str, *, workflow: Optional[str] = None) -> Run:
+    def pause_run(self, id: str, *, workflow: str | None = None) -> Run:
         """Stops a run from starting new steps. Steps in progress continue."""
         return Run.of(self._control_run(id, workflow, "/pause"))
 
-    def resume_run(self, id: str, *, workflow: Optional[str] = None) -> Run:
+    def resume_run(self, id: str, *, workflow: str | None = None) -> Run:
         return Run.of(self._control_run(id, workflow, "/resume"))
 
     def signal_run(
-        self, id: str, name: str, payload: Any = None, *, workflow: Optional[str] = None
+        self, id: str, name: str, payload: Any = None, *, workflow: str | None = None
     ) -> None:
         """Sends a signal to a run. Only the first signal with a given name takes effect.
 
@@ -902,7 +895,7 @@ class Boomerang:
         self._control_run(id, workflow, f"/signals/{quote(name, safe='')}", {"payload": payload})
 
     def approve_step(
-        self, id: str, step: str, *, comment: str = "", workflow: Optional[str] = None
+        self, id: str, step: str, *, comment: str = "", workflow: str | None = None
     ) -> None:
         """Approves a step. Raises `Conflict` if the step is not waiting for approval yet."""
         self._control_run(
@@ -910,14 +903,14 @@ class Boomerang:
         )
 
     def reject_step(
-        self, id: str, step: str, *, comment: str = "", workflow: Optional[str] = None
+        self, id: str, step: str, *, comment: str = "", workflow: str | None = None
     ) -> None:
         """Fails a step that is waiting for approval."""
         self._control_run(
             id, workflow, f"/steps/{quote(step, safe='')}/reject", {"comment": comment}
         )
 
-    def complete_step(self, token: str, *, output: Any = None, error: Optional[str] = None) -> None:
+    def complete_step(self, token: str, *, output: Any = None, error: str | None = None) -> None:
         """Completes the step that is waiting for this token, or fails it if `error` is given."""
         self._request(
             "POST",
@@ -941,8 +934,8 @@ class Boomerang:
     def advance_clock(
         self,
         *,
-        by: Optional[Duration] = None,
-        to: Optional[Instant] = None,
+        by: Duration | None = None,
+        to: Instant | None = None,
         timeout: Duration = "1m",
     ) -> datetime:
         """Moves a virtual clock forward, and returns the new time. Pass either `by` or `to`.
@@ -973,18 +966,18 @@ class Boomerang:
             change = self.get_bulk_change(change.id)
         return change
 
-    def _run_id(self, id: str, workflow: Optional[str]) -> str:
+    def _run_id(self, id: str, workflow: str | None) -> str:
         """Resolves a key once, so that all pages of a list belong to the same run."""
         return (self.get_run(id, workflow=workflow)).id if is_key(id) else id
 
     def _control_run(
-        self, id: str, workflow: Optional[str], suffix: str, body: Optional[object] = None
+        self, id: str, workflow: str | None, suffix: str, body: object | None = None
     ) -> Any:
         path = resource_path("runs", id, suffix)
         return self._request("POST", path, body, query={"workflow": workflow})
 
     def _wait_for(
-        self, kind: str, id: str, query: Mapping[str, Any], timeout: Optional[Duration]
+        self, kind: str, id: str, query: Mapping[str, Any], timeout: Duration | None
     ) -> Any:
         deadline = math.inf if timeout is None else monotonic() + to_seconds(timeout, "timeout")
         while True:
@@ -1007,7 +1000,7 @@ class Boomerang:
             self._long_polls.remove(call)
 
     def _create(
-        self, kind: str, item: Mapping[str, Any], traceparent: Optional[str] = None
+        self, kind: str, item: Mapping[str, Any], traceparent: str | None = None
     ) -> Created:
         headers = _tracing.request_headers()
         if traceparent:
@@ -1046,8 +1039,8 @@ class Boomerang:
 
     def _create_all(
         self, kind: str, items: Iterable[Mapping[str, Any]]
-    ) -> list[Union[Created, BoomerangError]]:
-        results: dict[int, Union[Created, BoomerangError]] = {}
+    ) -> list[Created | BoomerangError]:
+        results: dict[int, Created | BoomerangError] = {}
         items = list(items)
         for queue, positions, batch in _requests.batches(items):
             slot = slot_of(items[positions[len(positions) // 2]])
@@ -1058,9 +1051,9 @@ class Boomerang:
         return [results[position] for position in range(len(results))]
 
     def _create_batch(
-        self, kind: str, queue: Optional[str], batch: list[bytes], slot: Optional[int]
-    ) -> list[Union[Created, BoomerangError]]:
-        def send(items: list[bytes]) -> list[Union[Created, BoomerangError]]:
+        self, kind: str, queue: str | None, batch: list[bytes], slot: int | None
+    ) -> list[Created | BoomerangError]:
+        def send(items: list[bytes]) -> list[Created | BoomerangError]:
             # Never ask for a redirect: the items can belong to shards with different leaders.
             target = self._target(f"/v1/{kind}/batch")
             request_attempts = self._attempts(idempotent=True)
@@ -1121,14 +1114,14 @@ class Boomerang:
         self,
         method: str,
         path: str,
-        body: Optional[object] = None,
+        body: object | None = None,
         *,
         query: Mapping[str, Any] = {},
         headers: Mapping[str, str] = {},
         idempotent: bool = False,
-        claim: Optional[Claim] = None,
+        claim: Claim | None = None,
         wait: float = 0.0,
-        single_attempt_timeout: Optional[float] = None,
+        single_attempt_timeout: float | None = None,
         traffic: Traffic = "calls",
     ) -> Any:
         """Sends a request with retries and returns the decoded response body.

@@ -6,19 +6,13 @@ import math
 import secrets
 import ssl
 import uuid
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from datetime import datetime
 from time import monotonic
 from typing import (
     TYPE_CHECKING,
     Any,
-    AsyncIterator,
-    Awaitable,
-    Callable,
-    Iterable,
-    Mapping,
-    Optional,
-    Sequence,
-    Union,
+    Unpack,
 )
 from urllib.parse import quote
 
@@ -90,8 +84,6 @@ from .models import (
 )
 
 if TYPE_CHECKING:
-    from typing_extensions import Unpack
-
     from . import _wire
 
 # Short enough to stay below typical proxy timeouts.
@@ -118,18 +110,18 @@ class AsyncBoomerang:
 
     def __init__(
         self,
-        url: Union[str, Sequence[str]] = "http://127.0.0.1:9974",
+        url: str | Sequence[str] = "http://127.0.0.1:9974",
         *,
-        client: Optional[str] = None,
-        password: Optional[str] = None,
-        key: Union[str, Callable[[], Union[Awaitable[str], str]], None] = None,
-        namespace: Optional[str] = None,
+        client: str | None = None,
+        password: str | None = None,
+        key: str | Callable[[], Awaitable[str] | str] | None = None,
+        namespace: str | None = None,
         timeout: Duration = "30s",
         attempt_timeout: Duration = "10s",
-        hedge_delay: Optional[Duration] = "400ms",
+        hedge_delay: Duration | None = "400ms",
         redirects: bool = False,
-        ssl_context: Optional[ssl.SSLContext] = None,
-        proxy: Optional[str] = None,
+        ssl_context: ssl.SSLContext | None = None,
+        proxy: str | None = None,
     ) -> None:
         """
         url: HTTP address of one or more nodes. Any node can serve any request.
@@ -167,7 +159,7 @@ class AsyncBoomerang:
             raise ValueError("hedge_delay must be greater than 0: to turn off hedging, pass None")
         self._redirects = redirects
         self._http = AsyncHttp(self._nodes.urls, ssl_context, proxy)
-        self._coalescer: Optional[AsyncCoalescer] = None
+        self._coalescer: AsyncCoalescer | None = None
         self._long_polls: set[object] = set()
 
     async def __aenter__(self) -> AsyncBoomerang:
@@ -190,7 +182,7 @@ class AsyncBoomerang:
         check_options(options, TaskOptions)
         return await self._create("tasks", _requests.new_task({"payload": payload, **options}))
 
-    async def create_tasks(self, tasks: Iterable[NewTask]) -> list[Union[Created, BoomerangError]]:
+    async def create_tasks(self, tasks: Iterable[NewTask]) -> list[Created | BoomerangError]:
         """Creates tasks in batches of up to 1,000 tasks or 1 MB.
 
         Returns one result or error per task, in input order. Tasks that fail with a transient
@@ -243,7 +235,7 @@ class AsyncBoomerang:
                 yield Task.of(task)
 
     async def update_task(
-        self, id: str, *, expected_version: Optional[int] = None, **fields: Unpack[TaskUpdate]
+        self, id: str, *, expected_version: int | None = None, **fields: Unpack[TaskUpdate]
     ) -> Updated:
         """Updates the given fields. Raises `TooLate` if the task is running or has finished.
 
@@ -357,10 +349,10 @@ class AsyncBoomerang:
     async def preview_schedule(
         self,
         *,
-        name: Optional[str] = None,
-        from_: Optional[Instant] = None,
+        name: str | None = None,
+        from_: Instant | None = None,
         limit: int = 10,
-        viewer_zone: Optional[str] = None,
+        viewer_zone: str | None = None,
         **timetable: Unpack[Timetable],
     ) -> Preview:
         """Computes the due times strictly after `from_` (default: now). Stores nothing.
@@ -381,9 +373,9 @@ class AsyncBoomerang:
         self,
         name: str,
         *,
-        from_: Optional[Instant] = None,
+        from_: Instant | None = None,
         limit: int = 10,
-        viewer_zone: Optional[str] = None,
+        viewer_zone: str | None = None,
     ) -> Preview:
         """Like `preview_schedule`, but for a stored schedule."""
         query = {"from": from_, "limit": limit, "viewer_zone": viewer_zone}
@@ -409,7 +401,7 @@ class AsyncBoomerang:
         response = await self._request("POST", path, time_range)
         return int(response["occurrences"])
 
-    async def pause_schedule(self, name: str, *, note: Optional[str] = None) -> Paused:
+    async def pause_schedule(self, name: str, *, note: str | None = None) -> Paused:
         """Pauses a schedule. Due times that pass while it is paused are skipped.
 
         note: appears as `pause_note` until the schedule is resumed.
@@ -469,7 +461,7 @@ class AsyncBoomerang:
         )
 
     def events(
-        self, filter: EventFilter = {}, *, after: Optional[str] = None, include_past: bool = False
+        self, filter: EventFilter = {}, *, after: str | None = None, include_past: bool = False
     ) -> AsyncEvents:
         """Streams new events until the stream is stopped.
 
@@ -483,7 +475,7 @@ class AsyncBoomerang:
         return AsyncEvents(self, filter, after, include_past)
 
     async def list_events(
-        self, filter: EventFilter = {}, *, after: Optional[str] = None, limit: int = 100
+        self, filter: EventFilter = {}, *, after: str | None = None, limit: int = 100
     ) -> EventPage:
         """Returns one page of the recent events that the node retains, oldest first.
 
@@ -540,7 +532,7 @@ class AsyncBoomerang:
         return await self._bulk("/v1/dead-letters/purge", filter, all, dry_run, wait)
 
     async def create_job(
-        self, payload: Any = "", *, traceparent: Optional[str] = None, **options: Unpack[JobOptions]
+        self, payload: Any = "", *, traceparent: str | None = None, **options: Unpack[JobOptions]
     ) -> Created:
         """Adds a job to a queue. Returns once a quorum of nodes has it on disk.
 
@@ -552,18 +544,18 @@ class AsyncBoomerang:
             "jobs", _requests.with_idempotency_key({"payload": payload, **options}), traceparent
         )
 
-    async def create_jobs(self, jobs: Iterable[NewJob]) -> list[Union[Created, BoomerangError]]:
+    async def create_jobs(self, jobs: Iterable[NewJob]) -> list[Created | BoomerangError]:
         """Like `create_tasks`, but for jobs. Each batch holds jobs of one queue, in input order."""
         return await self._create_all(
             "jobs", (_requests.with_idempotency_key(check_options(job, NewJob)) for job in jobs)
         )
 
-    async def get_job(self, id: str, *, queue: Optional[str] = None) -> Job:
+    async def get_job(self, id: str, *, queue: str | None = None) -> Job:
         """Returns a job's current state. Finished jobs are retained for the queue's `keep` time."""
         return Job.of(await self._request("GET", resource_path("jobs", id), query={"queue": queue}))
 
     async def wait_for_job(
-        self, id: str, *, timeout: Optional[Duration] = None, queue: Optional[str] = None
+        self, id: str, *, timeout: Duration | None = None, queue: str | None = None
     ) -> Job:
         """Waits for a job to finish and returns it with its `result`.
 
@@ -580,7 +572,7 @@ class AsyncBoomerang:
             for job in page["jobs"]:
                 yield Job.of(job)
 
-    async def list_job_attempts(self, id: str, *, queue: Optional[str] = None) -> list[JobAttempt]:
+    async def list_job_attempts(self, id: str, *, queue: str | None = None) -> list[JobAttempt]:
         """Returns a job's attempts, newest first."""
         response = await self._request(
             "GET", resource_path("jobs", id, "/attempts"), query={"queue": queue}
@@ -593,7 +585,7 @@ class AsyncBoomerang:
         *,
         without_results: bool = False,
         page_size: int = 100,
-        queue: Optional[str] = None,
+        queue: str | None = None,
     ) -> AsyncIterator[JobStep]:
         """Lists the durable steps that a job's handler has stored."""
         if is_key(id):
@@ -610,8 +602,8 @@ class AsyncBoomerang:
         name: str,
         payload: Any = None,
         *,
-        idempotency_key: Optional[str] = None,
-        queue: Optional[str] = None,
+        idempotency_key: str | None = None,
+        queue: str | None = None,
     ) -> None:
         """Sends a signal, which is kept until the job waits. Raises `TooLate` once it has ended."""
         path = resource_path("jobs", id, f"/signals/{quote(name, safe='')}")
@@ -633,7 +625,7 @@ class AsyncBoomerang:
         await self._request("POST", resource_path("jobs", id, "/suspend"), {"token": token})
 
     async def update_job(
-        self, id: str, *, queue: Optional[str] = None, **fields: Unpack[JobChange]
+        self, id: str, *, queue: str | None = None, **fields: Unpack[JobChange]
     ) -> Rescheduled:
         """Updates the given fields. Raises `TooLate` if the job is running or has finished."""
         check_options(fields, JobChange)
@@ -642,7 +634,7 @@ class AsyncBoomerang:
             await self._request("PATCH", resource_path("jobs", id), body, query={"queue": queue})
         )
 
-    async def cancel_job(self, id: str, *, queue: Optional[str] = None) -> Cancelled:
+    async def cancel_job(self, id: str, *, queue: str | None = None) -> Cancelled:
         """Cancels a job, so that no worker starts it again. Check `in_flight` in the result.
 
         Raises `TooLate` if the job has already succeeded or failed.
@@ -650,7 +642,7 @@ class AsyncBoomerang:
         path = resource_path("jobs", id, "/cancel")
         return Cancelled.of(await self._request("POST", path, query={"queue": queue}))
 
-    async def retry_job(self, id: str, *, queue: Optional[str] = None) -> Retried:
+    async def retry_job(self, id: str, *, queue: str | None = None) -> Retried:
         """Makes a job due now. A failed or cancelled job gets all its attempts again.
 
         A `retrying` job skips its backoff. Raises `Conflict` if the job is in any other state.
@@ -677,9 +669,9 @@ class AsyncBoomerang:
         self,
         id: str,
         *,
-        claim: Optional[int] = None,
+        claim: int | None = None,
         follow: bool = False,
-        queue: Optional[str] = None,
+        queue: str | None = None,
     ) -> AsyncIterator[LogChunk]:
         """Reads the retained log of one attempt.
 
@@ -725,9 +717,9 @@ class AsyncBoomerang:
         self,
         name: str,
         *,
-        key: Optional[str] = None,
+        key: str | None = None,
         overridden: bool = False,
-        limit: Optional[int] = None,
+        limit: int | None = None,
     ) -> list[QueueKey]:
         """Returns a queue's concurrency keys, with the longest backlog first.
 
@@ -768,7 +760,7 @@ class AsyncBoomerang:
         await self._request("POST", resource_path("workers", id, "/resume"))
 
     async def put_workflow(
-        self, workflow: Workflow, *, secret: Optional[str] = None, validate_only: bool = False
+        self, workflow: Workflow, *, secret: str | None = None, validate_only: bool = False
     ) -> StoredWorkflow:
         """Validates a definition and stores it as a new version if it differs from the latest.
 
@@ -781,7 +773,7 @@ class AsyncBoomerang:
             await self._request("PUT", path, workflow.definition, query=query, headers=headers)
         )
 
-    async def get_workflow(self, name: str, *, version: Optional[int] = None) -> StoredWorkflow:
+    async def get_workflow(self, name: str, *, version: int | None = None) -> StoredWorkflow:
         return StoredWorkflow.of(
             await self._request("GET", resource_path("workflows", name), query={"version": version})
         )
@@ -805,7 +797,7 @@ class AsyncBoomerang:
         return RunCreated.of(await self._request("POST", "/v1/runs", body, idempotent=True))
 
     async def publish_workflow_event(
-        self, event: str, input: Any = None, *, idempotency_key: Optional[str] = None
+        self, event: str, input: Any = None, *, idempotency_key: str | None = None
     ) -> list[EventRun]:
         """Starts a run of every workflow that has this event in its `events`."""
         body = _requests.with_idempotency_key({"input": input, "idempotency_key": idempotency_key})
@@ -814,13 +806,13 @@ class AsyncBoomerang:
         )
         return [EventRun.of(item) for item in response["runs"]]
 
-    async def get_run(self, id: str, *, workflow: Optional[str] = None) -> Run:
+    async def get_run(self, id: str, *, workflow: str | None = None) -> Run:
         return Run.of(
             await self._request("GET", resource_path("runs", id), query={"workflow": workflow})
         )
 
     async def wait_for_run(
-        self, id: str, *, timeout: Optional[Duration] = None, workflow: Optional[str] = None
+        self, id: str, *, timeout: Duration | None = None, workflow: str | None = None
     ) -> Run:
         """Waits for a run to finish and returns it with its `output`.
 
@@ -843,7 +835,7 @@ class AsyncBoomerang:
         filter: StepFilter = {},
         *,
         page_size: int = 100,
-        workflow: Optional[str] = None,
+        workflow: str | None = None,
     ) -> AsyncIterator[RunStep]:
         check_options(filter, StepFilter)
         async for page in self._pages(
@@ -853,7 +845,7 @@ class AsyncBoomerang:
                 yield RunStep.of(item)
 
     async def get_run_history(
-        self, id: str, *, page_size: int = 100, workflow: Optional[str] = None
+        self, id: str, *, page_size: int = 100, workflow: str | None = None
     ) -> AsyncIterator[RunHistoryEntry]:
         """Lists a run's history entries, oldest first."""
         async for page in self._pages(
@@ -866,9 +858,9 @@ class AsyncBoomerang:
         self,
         id: str,
         *,
-        delay: Optional[Duration] = None,
-        due: Optional[Instant] = None,
-        workflow: Optional[str] = None,
+        delay: Duration | None = None,
+        due: Instant | None = None,
+        workflow: str | None = None,
     ) -> Rescheduled:
         """Changes a run's due time. Raises `TooLate` once the run has started."""
         body = _requests.to_wire({"delay": delay, "due": due})
@@ -882,9 +874,9 @@ class AsyncBoomerang:
         self,
         id: str,
         *,
-        step: Optional[str] = None,
-        reason: Optional[str] = None,
-        workflow: Optional[str] = None,
+        step: str | None = None,
+        reason: str | None = None,
+        workflow: str | None = None,
     ) -> RunCancelled:
         """Cancels a run, or one of its steps. Compensations and the `finally` step still run.
 
@@ -894,7 +886,7 @@ class AsyncBoomerang:
         return RunCancelled.of(await self._control_run(id, workflow, "/cancel", body))
 
     async def retry_run(
-        self, id: str, *, step: Optional[str] = None, workflow: Optional[str] = None
+        self, id: str, *, step: str | None = None, workflow: str | None = None
     ) -> Retried:
         """Restarts a finished run.
 
@@ -918,15 +910,15 @@ class AsyncBoomerang:
         check_options(filter, RunFilter)
         return await self._bulk("/v1/runs/retry", filter, all, dry_run, wait)
 
-    async def pause_run(self, id: str, *, workflow: Optional[str] = None) -> Run:
+    async def pause_run(self, id: str, *, workflow: str | None = None) -> Run:
         """Stops a run from starting new steps. Steps in progress continue."""
         return Run.of(await self._control_run(id, workflow, "/pause"))
 
-    async def resume_run(self, id: str, *, workflow: Optional[str] = None) -> Run:
+    async def resume_run(self, id: str, *, workflow: str | None = None) -> Run:
         return Run.of(await self._control_run(id, workflow, "/resume"))
 
     async def signal_run(
-        self, id: str, name: str, payload: Any = None, *, workflow: Optional[str] = None
+        self, id: str, name: str, payload: Any = None, *, workflow: str | None = None
     ) -> None:
         """Sends a signal to a run. Only the first signal with a given name takes effect.
 
@@ -938,7 +930,7 @@ class AsyncBoomerang:
         )
 
     async def approve_step(
-        self, id: str, step: str, *, comment: str = "", workflow: Optional[str] = None
+        self, id: str, step: str, *, comment: str = "", workflow: str | None = None
     ) -> None:
         """Approves a step. Raises `Conflict` if the step is not waiting for approval yet."""
         await self._control_run(
@@ -946,7 +938,7 @@ class AsyncBoomerang:
         )
 
     async def reject_step(
-        self, id: str, step: str, *, comment: str = "", workflow: Optional[str] = None
+        self, id: str, step: str, *, comment: str = "", workflow: str | None = None
     ) -> None:
         """Fails a step that is waiting for approval."""
         await self._control_run(
@@ -954,7 +946,7 @@ class AsyncBoomerang:
         )
 
     async def complete_step(
-        self, token: str, *, output: Any = None, error: Optional[str] = None
+        self, token: str, *, output: Any = None, error: str | None = None
     ) -> None:
         """Completes the step that is waiting for this token, or fails it if `error` is given."""
         await self._request(
@@ -979,8 +971,8 @@ class AsyncBoomerang:
     async def advance_clock(
         self,
         *,
-        by: Optional[Duration] = None,
-        to: Optional[Instant] = None,
+        by: Duration | None = None,
+        to: Instant | None = None,
         timeout: Duration = "1m",
     ) -> datetime:
         """Moves a virtual clock forward, and returns the new time. Pass either `by` or `to`.
@@ -1013,18 +1005,18 @@ class AsyncBoomerang:
             change = await self.get_bulk_change(change.id)
         return change
 
-    async def _run_id(self, id: str, workflow: Optional[str]) -> str:
+    async def _run_id(self, id: str, workflow: str | None) -> str:
         """Resolves a key once, so that all pages of a list belong to the same run."""
         return (await self.get_run(id, workflow=workflow)).id if is_key(id) else id
 
     async def _control_run(
-        self, id: str, workflow: Optional[str], suffix: str, body: Optional[object] = None
+        self, id: str, workflow: str | None, suffix: str, body: object | None = None
     ) -> Any:
         path = resource_path("runs", id, suffix)
         return await self._request("POST", path, body, query={"workflow": workflow})
 
     async def _wait_for(
-        self, kind: str, id: str, query: Mapping[str, Any], timeout: Optional[Duration]
+        self, kind: str, id: str, query: Mapping[str, Any], timeout: Duration | None
     ) -> Any:
         deadline = math.inf if timeout is None else monotonic() + to_seconds(timeout, "timeout")
         while True:
@@ -1047,7 +1039,7 @@ class AsyncBoomerang:
             self._long_polls.remove(call)
 
     async def _create(
-        self, kind: str, item: Mapping[str, Any], traceparent: Optional[str] = None
+        self, kind: str, item: Mapping[str, Any], traceparent: str | None = None
     ) -> Created:
         headers = _tracing.request_headers()
         if traceparent:
@@ -1088,8 +1080,8 @@ class AsyncBoomerang:
 
     async def _create_all(
         self, kind: str, items: Iterable[Mapping[str, Any]]
-    ) -> list[Union[Created, BoomerangError]]:
-        results: dict[int, Union[Created, BoomerangError]] = {}
+    ) -> list[Created | BoomerangError]:
+        results: dict[int, Created | BoomerangError] = {}
         items = list(items)
         for queue, positions, batch in _requests.batches(items):
             slot = slot_of(items[positions[len(positions) // 2]])
@@ -1100,9 +1092,9 @@ class AsyncBoomerang:
         return [results[position] for position in range(len(results))]
 
     async def _create_batch(
-        self, kind: str, queue: Optional[str], batch: list[bytes], slot: Optional[int]
-    ) -> list[Union[Created, BoomerangError]]:
-        async def send(items: list[bytes]) -> list[Union[Created, BoomerangError]]:
+        self, kind: str, queue: str | None, batch: list[bytes], slot: int | None
+    ) -> list[Created | BoomerangError]:
+        async def send(items: list[bytes]) -> list[Created | BoomerangError]:
             # Never ask for a redirect: the items can belong to shards with different leaders.
             target = self._target(f"/v1/{kind}/batch")
             request_attempts = self._attempts(idempotent=True)
@@ -1165,14 +1157,14 @@ class AsyncBoomerang:
         self,
         method: str,
         path: str,
-        body: Optional[object] = None,
+        body: object | None = None,
         *,
         query: Mapping[str, Any] = {},
         headers: Mapping[str, str] = {},
         idempotent: bool = False,
-        claim: Optional[Claim] = None,
+        claim: Claim | None = None,
         wait: float = 0.0,
-        single_attempt_timeout: Optional[float] = None,
+        single_attempt_timeout: float | None = None,
         traffic: Traffic = "calls",
     ) -> Any:
         """Sends a request with retries and returns the decoded response body.

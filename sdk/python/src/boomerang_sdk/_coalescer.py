@@ -9,8 +9,9 @@ never holds up other calls. Only after `Overloaded` does it join another batch.
 from __future__ import annotations
 
 import copy
+from collections.abc import Mapping
 from time import monotonic
-from typing import TYPE_CHECKING, Any, Mapping, NamedTuple, Optional
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from . import _requests
 from ._concurrency import Monitor, Promise, Runtime
@@ -52,7 +53,7 @@ class Group(NamedTuple):
 
     kind: str
     """`tasks`, `jobs` or `steps`."""
-    queue: Optional[str]
+    queue: str | None
     headers: tuple[tuple[str, str], ...]
     """The trace context, which a request applies to all of its items."""
 
@@ -104,7 +105,7 @@ def _send_batch(
     group: Group,
     items: list[bytes],
     attempts: Attempts,
-    slot: Optional[int] = None,
+    slot: int | None = None,
 ) -> list[Any]:
     path, field = (
         ("/v1/jobs/steps", "requests")
@@ -202,8 +203,10 @@ class Coalescer:
         deadline = monotonic() + _SLOT_WAIT_MAX
         with self._state.lock:
             self._state.until(
-                lambda: self._in_flight.get(group, 0) < self._limit.value
-                or self._open.get(group) is not batch,
+                lambda: (
+                    self._in_flight.get(group, 0) < self._limit.value
+                    or self._open.get(group) is not batch
+                ),
                 deadline,
             )
             self._close(batch)

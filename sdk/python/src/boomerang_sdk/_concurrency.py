@@ -20,9 +20,10 @@ import queue
 import threading
 import time
 from collections import deque
+from collections.abc import Callable, Coroutine
 from contextlib import nullcontext, suppress
 from functools import partial
-from typing import Any, Callable, Coroutine, Optional
+from typing import Any
 
 _IDLE_THREAD_SECONDS = 10.0
 # How many iterations of the event loop a branch has to reach its next step before another branch
@@ -56,7 +57,7 @@ def _is_busy(task: asyncio.Task[Any]) -> bool:
     return not task.done()
 
 
-def _remaining(deadline: float) -> Optional[float]:
+def _remaining(deadline: float) -> float | None:
     return None if deadline == math.inf else min(deadline - time.monotonic(), threading.TIMEOUT_MAX)
 
 
@@ -189,9 +190,9 @@ class Monitor:
     shared: a monitor whose lock this one shares, so that different waiters can be woken separately.
     """
 
-    def __init__(self, shared: Optional[Monitor] = None) -> None:
+    def __init__(self, shared: Monitor | None = None) -> None:
         self.lock: threading.RLock = shared.lock if shared else threading.RLock()
-        self._condition: Optional[threading.Condition] = None
+        self._condition: threading.Condition | None = None
 
     def __enter__(self) -> None:
         self.lock.acquire()
@@ -215,9 +216,9 @@ class Monitor:
 class AsyncMonitor:
     lock = nullcontext()
 
-    def __init__(self, shared: Optional[AsyncMonitor] = None) -> None:
+    def __init__(self, shared: AsyncMonitor | None = None) -> None:
         self._waiters: list[asyncio.Future[None]] = []
-        self._loop: Optional[asyncio.AbstractEventLoop] = None
+        self._loop: asyncio.AbstractEventLoop | None = None
 
     def __enter__(self) -> None:
         pass
@@ -339,7 +340,7 @@ class Permits:
 class AsyncPermits:
     def __init__(self, count: int) -> None:
         self._free = count
-        self._waiters: deque[asyncio.Future[Optional[bool]]] = deque()
+        self._waiters: deque[asyncio.Future[bool | None]] = deque()
 
     async def acquire(self, deadline: float) -> bool:
         if self._free:
@@ -372,7 +373,7 @@ class AsyncFlag:
 
     def __init__(self) -> None:
         self._is_set = False
-        self._waiter: Optional[asyncio.Future[None]] = None
+        self._waiter: asyncio.Future[None] | None = None
 
     def is_set(self) -> bool:
         return self._is_set
@@ -476,7 +477,7 @@ class Interruptible:
 
 
 class AsyncInterruptible:
-    _task: Optional[asyncio.Task[Any]] = None
+    _task: asyncio.Task[Any] | None = None
 
     def __enter__(self) -> None:
         self._task = asyncio.current_task()

@@ -19,6 +19,7 @@ import math
 import re
 import sys
 import time
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from datetime import datetime, timedelta
 from functools import partial
@@ -26,14 +27,11 @@ from time import monotonic
 from typing import (
     TYPE_CHECKING,
     Any,
-    Callable,
-    Iterable,
-    Iterator,
     Literal,
     NoReturn,
-    Optional,
+    ParamSpec,
     TypeVar,
-    Union,
+    Unpack,
     cast,
     overload,
 )
@@ -69,12 +67,9 @@ from .errors import BoomerangError, InvalidRequest, StaleLease
 from .models import Job, NewJob, Retry
 
 if TYPE_CHECKING:
-    from typing_extensions import ParamSpec, Unpack
-
     from ._app import App, JobDefinition
 
-    Arguments = ParamSpec("Arguments")
-
+Arguments = ParamSpec("Arguments")
 P = TypeVar("P")
 R = TypeVar("R")
 # A `NewJobStep` or `JobStep`, in the API's format.
@@ -101,9 +96,9 @@ def _identity(step: _Step) -> tuple[str, str, int]:
 class Steps:
     """Runs steps with the options of `with_retry` and `with_result`."""
 
-    _retry: Optional[Retry] = None
-    _result: Optional[_values.Converter] = None
-    _context: Optional[Context] = None
+    _retry: Retry | None = None
+    _result: _values.Converter | None = None
+    _context: Context | None = None
 
     def with_retry(self, retry: Retry) -> Steps:
         """Returns an object whose `step` uses this retry policy instead of the job's."""
@@ -113,7 +108,7 @@ class Steps:
         """Returns an object whose `step` uses this type instead of the function's annotation."""
         return self._with(self._retry, step_converter(kind))
 
-    def _with(self, retry: Optional[Retry], result: Optional[_values.Converter]) -> Steps:
+    def _with(self, retry: Retry | None, result: _values.Converter | None) -> Steps:
         steps = Steps()
         steps._context = self._context or cast(Context, self)
         steps._retry = retry
@@ -216,9 +211,9 @@ class Context(Steps):
         # Increases whenever a branch makes progress.
         self._progress_count = 0
         # Why no step may start: a stop, a snooze or a mistake.
-        self._ending: Optional[BaseException] = None
+        self._ending: BaseException | None = None
         # The error of the first step that will be retried.
-        self._step_error: Optional[Exception] = None
+        self._step_error: Exception | None = None
         self._suspension = Suspended(("suspend", {}))
         # 0 until a branch gets `_suspension`.
         self._suspended_at = 0.0
@@ -230,9 +225,9 @@ class Context(Steps):
         self._is_closed = False
 
     @property
-    def stopped(self) -> Optional[StopReason]:
+    def stopped(self) -> StopReason | None:
         """The reason that the handler must stop, or `None` while it may continue."""
-        return cast(Optional[StopReason], self._lease.stopped)
+        return cast(StopReason | None, self._lease.stopped)
 
     @property
     def remaining(self) -> timedelta:
@@ -259,25 +254,25 @@ class Context(Steps):
             return False
         return self._step_error is not None or self._attempt < self.job.attempts_max
 
-    def sleep(self, time: Union[Duration, datetime], *, name: str = "sleep") -> None:
+    def sleep(self, time: Duration | datetime, *, name: str = "sleep") -> None:
         """Suspends the job for a duration or until a time, without using a slot or an attempt."""
         return self._wait(self._number("sleep", name)[0], time, None)
 
     @overload
     def wait(
-        self, signal: SignalDefinition[R], *, timeout: Union[Duration, datetime, None] = None
-    ) -> Optional[Signal[R]]: ...
+        self, signal: SignalDefinition[R], *, timeout: Duration | datetime | None = None
+    ) -> Signal[R] | None: ...
 
     @overload
     def wait(
-        self, signal: str, *, timeout: Union[Duration, datetime, None] = None
-    ) -> Optional[Signal[Any]]: ...
+        self, signal: str, *, timeout: Duration | datetime | None = None
+    ) -> Signal[Any] | None: ...
 
     def wait(
         self,
-        signal: Union[SignalDefinition[Any], str],
+        signal: SignalDefinition[Any] | str,
         *,
-        timeout: Union[Duration, datetime, None] = None,
+        timeout: Duration | datetime | None = None,
     ) -> Any:
         """Suspends the job until it has this signal. Returns `None` after `timeout`.
 
@@ -291,7 +286,7 @@ class Context(Steps):
         job: JobDefinition[P, R],
         payload: P,
         *,
-        name: Optional[str] = None,
+        name: str | None = None,
         **options: Unpack[CallOptions],
     ) -> R:
         """Starts a child job once, and suspends this job until it has the child's result.
@@ -312,7 +307,7 @@ class Context(Steps):
         job: JobDefinition[P, R],
         payloads: Iterable[P],
         *,
-        name: Optional[str] = None,
+        name: str | None = None,
         **options: Unpack[CallOptions],
     ) -> list[R]:
         """Like `call`, for children that run concurrently. Waits for all, even if one fails."""
@@ -328,9 +323,9 @@ class Context(Steps):
         job: JobDefinition[P, R],
         payloads: Iterable[P],
         *,
-        name: Optional[str] = None,
+        name: str | None = None,
         **options: Unpack[CallOptions],
-    ) -> list[Union[R, ChildFailed]]:
+    ) -> list[R | ChildFailed]:
         """Like `call_all`, but returns a `ChildFailed` in place of each missing result."""
         return self._call(
             job,
@@ -351,7 +346,7 @@ class Context(Steps):
         step: _Step,
         function: Callable[[], Any],
         result: _values.Converter,
-        retry: Optional[Retry],
+        retry: Retry | None,
     ) -> Any:
         self._unawaited.discard(_identity(step))
         error = None
@@ -499,8 +494,8 @@ class Context(Steps):
     def _wait(
         self,
         step: _Step,
-        time: Union[Duration, datetime, None],
-        payload: Optional[_values.Converter],
+        time: Duration | datetime | None,
+        payload: _values.Converter | None,
     ) -> Any:
         self._unawaited.discard(_identity(step))
         if self._is_unfinished(step):
@@ -574,7 +569,7 @@ class Context(Steps):
     def _number_calls(
         self,
         job: JobDefinition[Any, Any],
-        name: Optional[str],
+        name: str | None,
         payloads: list[Any],
         options: CallOptions,
     ) -> list[tuple[_Step, Any]]:
@@ -785,7 +780,7 @@ class Context(Steps):
         if Runtime.current_task() != self._handler_task:
             seconds = max(seconds, _BRANCH_QUIET_SECONDS)
         is_over = self._is_over
-        last_seen: Optional[int] = None
+        last_seen: int | None = None
         try:
             while last_seen != self._progress_count and not is_over():
                 self._state.until(lambda: is_over() or not is_busy())
@@ -886,7 +881,7 @@ class Context(Steps):
             raise error
         return result
 
-    def _unreached_step(self) -> Optional[str]:
+    def _unreached_step(self) -> str | None:
         """On a test node, the name of a stored step that this attempt has not reached."""
         holds_failure = self._has_pending_run and self._deferred_failures
         if not self._lease._claim.get("replays") or holds_failure:
@@ -933,7 +928,7 @@ class Context(Steps):
         # A workflow builds a payload from encoded outputs. A failure handler may have a copy of it.
         is_composed = (self.job.run and not self.job.parent) or self.job.failure_of
         decode = decode_nested if is_composed else decode_value
-        early_error: Optional[BaseException] = None
+        early_error: BaseException | None = None
         try:
             self._load_steps()
             payload = self._with_codec("decode the payload", decode, payload)
@@ -986,7 +981,7 @@ class Context(Steps):
         return _validate("result", job._result.encode, result)
 
     def _with_codec(
-        self, action: str, convert: Callable[[Optional[Codec], Any], Any], value: Any
+        self, action: str, convert: Callable[[Codec | None, Any], Any], value: Any
     ) -> Any:
         """An error ends the attempt. A handler that caught it would leave the path of replays."""
         try:

@@ -18,6 +18,7 @@ import asyncio
 import math
 import re
 import sys
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from datetime import datetime, timedelta
 from functools import partial
@@ -25,16 +26,11 @@ from time import monotonic
 from typing import (
     TYPE_CHECKING,
     Any,
-    Awaitable,
-    Callable,
-    Coroutine,
-    Iterable,
-    Iterator,
     Literal,
     NoReturn,
-    Optional,
+    ParamSpec,
     TypeVar,
-    Union,
+    Unpack,
     cast,
     overload,
 )
@@ -70,12 +66,9 @@ from .errors import BoomerangError, InvalidRequest, StaleLease
 from .models import Job, NewJob, Retry
 
 if TYPE_CHECKING:
-    from typing_extensions import ParamSpec, Unpack
-
     from ._app import App, JobDefinition
 
-    Arguments = ParamSpec("Arguments")
-
+Arguments = ParamSpec("Arguments")
 P = TypeVar("P")
 R = TypeVar("R")
 # A `NewJobStep` or `JobStep`, in the API's format.
@@ -102,9 +95,9 @@ def _identity(step: _Step) -> tuple[str, str, int]:
 class AsyncSteps:
     """Runs steps with the options of `with_retry` and `with_result`."""
 
-    _retry: Optional[Retry] = None
-    _result: Optional[_values.Converter] = None
-    _context: Optional[AsyncContext] = None
+    _retry: Retry | None = None
+    _result: _values.Converter | None = None
+    _context: AsyncContext | None = None
 
     def with_retry(self, retry: Retry) -> AsyncSteps:
         """Returns an object whose `step` uses this retry policy instead of the job's."""
@@ -114,7 +107,7 @@ class AsyncSteps:
         """Returns an object whose `step` uses this type instead of the function's annotation."""
         return self._with(self._retry, step_converter(kind))
 
-    def _with(self, retry: Optional[Retry], result: Optional[_values.Converter]) -> AsyncSteps:
+    def _with(self, retry: Retry | None, result: _values.Converter | None) -> AsyncSteps:
         steps = AsyncSteps()
         steps._context = self._context or cast(AsyncContext, self)
         steps._retry = retry
@@ -217,9 +210,9 @@ class AsyncContext(AsyncSteps):
         # Increases whenever a branch makes progress.
         self._progress_count = 0
         # Why no step may start: a stop, a snooze or a mistake.
-        self._ending: Optional[BaseException] = None
+        self._ending: BaseException | None = None
         # The error of the first step that will be retried.
-        self._step_error: Optional[Exception] = None
+        self._step_error: Exception | None = None
         self._suspension = Suspended(("suspend", {}))
         # 0 until a branch gets `_suspension`.
         self._suspended_at = 0.0
@@ -231,9 +224,9 @@ class AsyncContext(AsyncSteps):
         self._is_closed = False
 
     @property
-    def stopped(self) -> Optional[StopReason]:
+    def stopped(self) -> StopReason | None:
         """The reason that the handler must stop, or `None` while it may continue."""
-        return cast(Optional[StopReason], self._lease.stopped)
+        return cast(StopReason | None, self._lease.stopped)
 
     @property
     def remaining(self) -> timedelta:
@@ -260,27 +253,25 @@ class AsyncContext(AsyncSteps):
             return False
         return self._step_error is not None or self._attempt < self.job.attempts_max
 
-    def sleep(
-        self, time: Union[Duration, datetime], *, name: str = "sleep"
-    ) -> Coroutine[Any, Any, None]:
+    def sleep(self, time: Duration | datetime, *, name: str = "sleep") -> Coroutine[Any, Any, None]:
         """Suspends the job for a duration or until a time, without using a slot or an attempt."""
         return self._wait(self._number("sleep", name)[0], time, None)
 
     @overload
     def wait(
-        self, signal: SignalDefinition[R], *, timeout: Union[Duration, datetime, None] = None
-    ) -> Coroutine[Any, Any, Optional[Signal[R]]]: ...
+        self, signal: SignalDefinition[R], *, timeout: Duration | datetime | None = None
+    ) -> Coroutine[Any, Any, Signal[R] | None]: ...
 
     @overload
     def wait(
-        self, signal: str, *, timeout: Union[Duration, datetime, None] = None
-    ) -> Coroutine[Any, Any, Optional[Signal[Any]]]: ...
+        self, signal: str, *, timeout: Duration | datetime | None = None
+    ) -> Coroutine[Any, Any, Signal[Any] | None]: ...
 
     def wait(
         self,
-        signal: Union[SignalDefinition[Any], str],
+        signal: SignalDefinition[Any] | str,
         *,
-        timeout: Union[Duration, datetime, None] = None,
+        timeout: Duration | datetime | None = None,
     ) -> Any:
         """Suspends the job until it has this signal. Returns `None` after `timeout`.
 
@@ -294,7 +285,7 @@ class AsyncContext(AsyncSteps):
         job: JobDefinition[P, R],
         payload: P,
         *,
-        name: Optional[str] = None,
+        name: str | None = None,
         **options: Unpack[CallOptions],
     ) -> Coroutine[Any, Any, R]:
         """Starts a child job once, and suspends this job until it has the child's result.
@@ -315,7 +306,7 @@ class AsyncContext(AsyncSteps):
         job: JobDefinition[P, R],
         payloads: Iterable[P],
         *,
-        name: Optional[str] = None,
+        name: str | None = None,
         **options: Unpack[CallOptions],
     ) -> Coroutine[Any, Any, list[R]]:
         """Like `call`, for children that run concurrently. Waits for all, even if one fails."""
@@ -331,9 +322,9 @@ class AsyncContext(AsyncSteps):
         job: JobDefinition[P, R],
         payloads: Iterable[P],
         *,
-        name: Optional[str] = None,
+        name: str | None = None,
         **options: Unpack[CallOptions],
-    ) -> Coroutine[Any, Any, list[Union[R, ChildFailed]]]:
+    ) -> Coroutine[Any, Any, list[R | ChildFailed]]:
         """Like `call_all`, but returns a `ChildFailed` in place of each missing result."""
         return self._call(
             job,
@@ -354,7 +345,7 @@ class AsyncContext(AsyncSteps):
         step: _Step,
         function: Callable[[], Any],
         result: _values.Converter,
-        retry: Optional[Retry],
+        retry: Retry | None,
     ) -> Any:
         self._unawaited.discard(_identity(step))
         error = None
@@ -504,8 +495,8 @@ class AsyncContext(AsyncSteps):
     async def _wait(
         self,
         step: _Step,
-        time: Union[Duration, datetime, None],
-        payload: Optional[_values.Converter],
+        time: Duration | datetime | None,
+        payload: _values.Converter | None,
     ) -> Any:
         self._unawaited.discard(_identity(step))
         if self._is_unfinished(step):
@@ -581,7 +572,7 @@ class AsyncContext(AsyncSteps):
     def _number_calls(
         self,
         job: JobDefinition[Any, Any],
-        name: Optional[str],
+        name: str | None,
         payloads: list[Any],
         options: CallOptions,
     ) -> list[tuple[_Step, Any]]:
@@ -793,7 +784,7 @@ class AsyncContext(AsyncSteps):
         if AsyncRuntime.current_task() != self._handler_task:
             seconds = max(seconds, _BRANCH_QUIET_SECONDS)
         is_over = self._is_over
-        last_seen: Optional[int] = None
+        last_seen: int | None = None
         try:
             while last_seen != self._progress_count and not is_over():
                 await self._state.until(lambda: is_over() or not is_busy())
@@ -894,7 +885,7 @@ class AsyncContext(AsyncSteps):
             raise error
         return result
 
-    def _unreached_step(self) -> Optional[str]:
+    def _unreached_step(self) -> str | None:
         """On a test node, the name of a stored step that this attempt has not reached."""
         holds_failure = self._has_pending_run and self._deferred_failures
         if not self._lease._claim.get("replays") or holds_failure:
@@ -941,7 +932,7 @@ class AsyncContext(AsyncSteps):
         # A workflow builds a payload from encoded outputs. A failure handler may have a copy of it.
         is_composed = (self.job.run and not self.job.parent) or self.job.failure_of
         decode = decode_nested_async if is_composed else decode_value_async
-        early_error: Optional[BaseException] = None
+        early_error: BaseException | None = None
         try:
             await self._load_steps()
             payload = await self._with_codec("decode the payload", decode, payload)
@@ -994,7 +985,7 @@ class AsyncContext(AsyncSteps):
         return _validate("result", job._result.encode, result)
 
     async def _with_codec(
-        self, action: str, convert: Callable[[Optional[Codec], Any], Awaitable[Any]], value: Any
+        self, action: str, convert: Callable[[Codec | None, Any], Awaitable[Any]], value: Any
     ) -> Any:
         """An error ends the attempt. A handler that caught it would leave the path of replays."""
         try:

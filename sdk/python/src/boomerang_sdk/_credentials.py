@@ -5,7 +5,7 @@ import base64
 import json
 import math
 import time
-from typing import Callable
+from collections.abc import Callable
 
 from ._concurrency import Permits, Runtime
 from .errors import Unreachable
@@ -21,7 +21,7 @@ def _seconds_valid(key: str) -> float:
             float(json.loads(base64.urlsafe_b64decode(key.split(".")[1] + "=="))["exp"])
             - time.time()
         )
-    except (LookupError, TypeError, ValueError):
+    except LookupError, TypeError, ValueError:
         return math.inf
 
 

@@ -4,7 +4,7 @@ import base64
 import json
 import math
 import time
-from typing import Awaitable, Callable, Union
+from collections.abc import Awaitable, Callable
 
 from ._concurrency import AsyncPermits, AsyncRuntime
 from .errors import Unreachable
@@ -20,14 +20,14 @@ def _seconds_valid(key: str) -> float:
             float(json.loads(base64.urlsafe_b64decode(key.split(".")[1] + "=="))["exp"])
             - time.time()
         )
-    except (LookupError, TypeError, ValueError):
+    except LookupError, TypeError, ValueError:
         return math.inf
 
 
 class AsyncRenewableKey:
     """Caches the key that a callback returns. Concurrent requests share one call."""
 
-    def __init__(self, callback: Callable[[], Union[Awaitable[str], str]]) -> None:
+    def __init__(self, callback: Callable[[], Awaitable[str] | str]) -> None:
         self._callback = callback
         self._renewal = AsyncPermits(1)
         self._header = ""

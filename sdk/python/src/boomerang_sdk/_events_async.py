@@ -1,7 +1,8 @@
 from __future__ import annotations
 
+from collections.abc import AsyncIterator
 from time import monotonic
-from typing import TYPE_CHECKING, AsyncIterator, Optional
+from typing import TYPE_CHECKING
 
 from . import _requests, _stream
 from ._concurrency import AsyncFlag
@@ -23,14 +24,14 @@ class AsyncEvents:
     """
 
     def __init__(
-        self, client: AsyncBoomerang, filter: EventFilter, after: Optional[str], include_past: bool
+        self, client: AsyncBoomerang, filter: EventFilter, after: str | None, include_past: bool
     ) -> None:
         self._client = client
         self._filter = filter
         self._after = after
         self._include_past = include_past
         self._stopped = AsyncFlag()
-        self._connection: Optional[AsyncConnection] = None
+        self._connection: AsyncConnection | None = None
 
     def stop(self) -> None:
         """Ends the iteration, even while it is waiting for an event or a retry. Thread-safe."""
@@ -42,7 +43,7 @@ class AsyncEvents:
     async def __aiter__(self) -> AsyncIterator[Event]:
         attempts = self._client._attempts(idempotent=True)
         while not self._stopped.is_set():
-            error: Optional[BoomerangError] = None
+            error: BoomerangError | None = None
             connection = None
             connected = False
             try:

@@ -2,23 +2,17 @@
 
 from __future__ import annotations
 
-import builtins
 import logging
 import os
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import (
     Any,
-    Awaitable,
-    Callable,
     Generic,
-    Mapping,
-    Optional,
     Protocol,
-    Sequence,
     TypedDict,
     TypeVar,
-    Union,
     runtime_checkable,
 )
 
@@ -31,7 +25,7 @@ from .models import Job, OnConflict, Resources, Retry
 
 T = TypeVar("T")
 
-JsonValue = Union[None, bool, int, float, str, list[Any], dict[str, Any]]
+JsonValue = None | bool | int | float | str | list[Any] | dict[str, Any]
 # sdk/generate removes `Awaitable` from blocking modules, but keeps this.
 Deferred = Awaitable[T]
 
@@ -89,7 +83,7 @@ class EnqueueOptions(CallOptions, total=False):
 class WorkerOptions(TypedDict, total=False):
     """`Worker` describes these. `queues` defaults to the queues of the app's jobs."""
 
-    queues: Union[str, Sequence[str]]
+    queues: str | Sequence[str]
     concurrency: int
     prefetch: int
     id: str
@@ -115,7 +109,7 @@ class SignalDefinition(Generic[T]):
         self._payload = _values.converter(payload)
 
     @staticmethod
-    def _of(signal: Union[SignalDefinition[Any], str]) -> SignalDefinition[Any]:
+    def _of(signal: SignalDefinition[Any] | str) -> SignalDefinition[Any]:
         return signal if isinstance(signal, SignalDefinition) else SignalDefinition(signal, Any)
 
 
@@ -154,7 +148,7 @@ class ChildFailed(StepFailed):
 
     def __init__(self, step: Mapping[str, Any]) -> None:
         super().__init__(step)
-        self.child: Optional[str] = step.get("child")
+        self.child: str | None = step.get("child")
         """The child's job ID."""
 
 
@@ -171,10 +165,7 @@ class EnqueueFailed(BoomerangError):
 
 def first_error(error: BaseException) -> BaseException:
     """Unwraps a `TaskGroup`'s exceptions, so that a failure keeps its options and is not hidden."""
-    group: Any = error
-    if isinstance(error, getattr(builtins, "BaseExceptionGroup", ())) and (
-        failures := group.subgroup(Exception)
-    ):
+    if isinstance(error, BaseExceptionGroup) and (failures := error.subgroup(Exception)):
         return first_error(failures.exceptions[0])
     return error
 
@@ -196,10 +187,10 @@ def client_options_from_environment() -> dict[str, Any]:
     return options
 
 
-job_log: ContextVar[Optional[Callable[..., None]]] = ContextVar("job_log", default=None)
+job_log: ContextVar[Callable[..., None] | None] = ContextVar("job_log", default=None)
 """Appends a line to the log of the job whose handler is running."""
 
-current_step: ContextVar[Optional[str]] = ContextVar("current_step", default=None)
+current_step: ContextVar[str | None] = ContextVar("current_step", default=None)
 """The name of the step whose function is running."""
 
 

@@ -10,8 +10,9 @@ node. A node is silent if a hedge has overtaken it, and it has answered nothing 
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from time import monotonic
-from typing import TYPE_CHECKING, Callable, Optional, Union
+from typing import TYPE_CHECKING
 
 from ._concurrency import Executor, Monitor
 from ._protocol import Response
@@ -27,7 +28,7 @@ _IN_FLIGHT_MAX = 3
 _RECHECK_SECONDS = 0.1
 
 
-def _retryable_error(outcome: Union[Response, Exception]) -> Optional[BoomerangError]:
+def _retryable_error(outcome: Response | Exception) -> BoomerangError | None:
     try:
         if isinstance(outcome, Response) and outcome.status >= 400:
             outcome = error_from_response(outcome)
@@ -66,10 +67,10 @@ class Race:
         self._state = Monitor(races.state)
         # Oldest first. A request stays here until the caller has taken its outcome.
         self._in_flight: list[Exchange] = []
-        self._outcomes: dict[Exchange, Union[Response, Exception]] = {}
+        self._outcomes: dict[Exchange, Response | Exception] = {}
         self._last_url = first.url
         # When to replace a request that has failed. That is a retry, so it needs no token.
-        self._retry_at: Optional[float] = None
+        self._retry_at: float | None = None
         self._tokens_spent = 0
         self._has_left_silent_node = False
 
@@ -90,10 +91,10 @@ class Race:
                 for exchange in list(self._in_flight):
                     self._cancel(exchange)
 
-    def _ended(self) -> Optional[Exchange]:
+    def _ended(self) -> Exchange | None:
         return next((exchange for exchange in self._in_flight if exchange in self._outcomes), None)
 
-    def _take_outcome(self, exchange: Exchange) -> Optional[Response]:
+    def _take_outcome(self, exchange: Exchange) -> Response | None:
         """Returns `None` after a retryable failure while other requests are in flight."""
         outcome = self._outcomes.pop(exchange)
         error = _retryable_error(outcome)
@@ -189,7 +190,7 @@ class Race:
         self._races.executor.start(self._run_exchange, exchange)
 
     def _run_exchange(self, exchange: Exchange) -> None:
-        outcome: Union[Response, Exception]
+        outcome: Response | Exception
         try:
             with exchange.interruptible:
                 if not exchange.is_sent:

@@ -9,8 +9,9 @@ node. A node is silent if a hedge has overtaken it, and it has answered nothing 
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from time import monotonic
-from typing import TYPE_CHECKING, Callable, Optional, Union
+from typing import TYPE_CHECKING
 
 from ._concurrency import AsyncExecutor, AsyncMonitor
 from ._protocol import Response
@@ -26,7 +27,7 @@ _IN_FLIGHT_MAX = 3
 _RECHECK_SECONDS = 0.1
 
 
-def _retryable_error(outcome: Union[Response, Exception]) -> Optional[BoomerangError]:
+def _retryable_error(outcome: Response | Exception) -> BoomerangError | None:
     try:
         if isinstance(outcome, Response) and outcome.status >= 400:
             outcome = error_from_response(outcome)
@@ -65,10 +66,10 @@ class AsyncRace:
         self._state = AsyncMonitor(races.state)
         # Oldest first. A request stays here until the caller has taken its outcome.
         self._in_flight: list[AsyncExchange] = []
-        self._outcomes: dict[AsyncExchange, Union[Response, Exception]] = {}
+        self._outcomes: dict[AsyncExchange, Response | Exception] = {}
         self._last_url = first.url
         # When to replace a request that has failed. That is a retry, so it needs no token.
-        self._retry_at: Optional[float] = None
+        self._retry_at: float | None = None
         self._tokens_spent = 0
         self._has_left_silent_node = False
 
@@ -89,10 +90,10 @@ class AsyncRace:
                 for exchange in list(self._in_flight):
                     self._cancel(exchange)
 
-    def _ended(self) -> Optional[AsyncExchange]:
+    def _ended(self) -> AsyncExchange | None:
         return next((exchange for exchange in self._in_flight if exchange in self._outcomes), None)
 
-    def _take_outcome(self, exchange: AsyncExchange) -> Optional[Response]:
+    def _take_outcome(self, exchange: AsyncExchange) -> Response | None:
         """Returns `None` after a retryable failure while other requests are in flight."""
         outcome = self._outcomes.pop(exchange)
         error = _retryable_error(outcome)
@@ -188,7 +189,7 @@ class AsyncRace:
         self._races.executor.start(self._run_exchange, exchange)
 
     async def _run_exchange(self, exchange: AsyncExchange) -> None:
-        outcome: Union[Response, Exception]
+        outcome: Response | Exception
         try:
             with exchange.interruptible:
                 if not exchange.is_sent:

@@ -13,9 +13,10 @@ import re
 import socket
 import ssl
 from collections import deque
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from time import monotonic
-from typing import Literal, Mapping, Optional, Sequence
+from typing import Literal
 
 from ._concurrency import Interruptible, Permits, Runtime
 from ._hedging import Race, Races
@@ -64,7 +65,7 @@ class Connection:
     def is_reusable(self) -> bool:
         return self._keep_alive and not self._buffer
 
-    def open(self, route: Route, context: Optional[ssl.SSLContext], deadline: float) -> None:
+    def open(self, route: Route, context: ssl.SSLContext | None, deadline: float) -> None:
         try:
             self.socket.connect(*route.address, deadline)
             if route.tunnel_request:
@@ -150,7 +151,7 @@ class Connection:
 class _Pool:
     """The connections to one node."""
 
-    def __init__(self, route: Route, ssl_context: Optional[ssl.SSLContext]) -> None:
+    def __init__(self, route: Route, ssl_context: ssl.SSLContext | None) -> None:
         self.route = route
         self.ssl_context = ssl_context
         # Hedges have their own limits, because the requests that they follow may hold every permit.
@@ -163,7 +164,7 @@ class _Pool:
         self._idle: deque[Connection] = deque()
         self._closed = False
 
-    def take(self, reconnect_at: float) -> Optional[Connection]:
+    def take(self, reconnect_at: float) -> Connection | None:
         oldest = max(monotonic() - _IDLE_SECONDS_MAX, reconnect_at)
         with suppress(IndexError):
             while self._idle[0].idle_since <= oldest:
@@ -214,8 +215,8 @@ class Exchange:
         self._limit = pool.limits.get((traffic, is_hedge))
         self._needs_new_connection = is_hedge and len(attempts.nodes) == 1
         self._has_permit = False
-        self._connection: Optional[Connection] = None
-        self._head: Optional[Response] = None
+        self._connection: Connection | None = None
+        self._head: Response | None = None
         self._is_reusable = False
         self._is_cancelled = False
 
@@ -223,7 +224,7 @@ class Exchange:
     def is_responding(self) -> bool:
         return self._head is not None
 
-    def run_until_overdue(self) -> Optional[Response]:
+    def run_until_overdue(self) -> Response | None:
         """Returns `None` if the request is overdue, and an `Race` must continue it."""
         pause_at = self.overdue_at
         try:
@@ -305,7 +306,7 @@ class Exchange:
 class _RuntimeState:
     """The part of a client that is valid in only one process and event loop."""
 
-    def __init__(self, routes: Mapping[str, Route], ssl_context: Optional[ssl.SSLContext]) -> None:
+    def __init__(self, routes: Mapping[str, Route], ssl_context: ssl.SSLContext | None) -> None:
         self.runtime = Runtime.current()
         self.pools = {url: _Pool(route, ssl_context) for url, route in routes.items()}
         self.races = Races()
@@ -315,14 +316,14 @@ class Http:
     """Sends requests to the nodes in `urls`, and hedges them. Never follows a redirect."""
 
     def __init__(
-        self, urls: Sequence[str], ssl_context: Optional[ssl.SSLContext], proxy: Optional[str]
+        self, urls: Sequence[str], ssl_context: ssl.SSLContext | None, proxy: str | None
     ) -> None:
         self._routes = {url: Route(url, proxy) for url in urls}
         # Loading the CA certificates is slow, so do it only if they are needed.
         if ssl_context is None and any(route.is_tls for route in self._routes.values()):
             ssl_context = ssl.create_default_context()
         self._ssl_context = ssl_context
-        self._state: Optional[_RuntimeState] = None
+        self._state: _RuntimeState | None = None
 
     def request(
         self,

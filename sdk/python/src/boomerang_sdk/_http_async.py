@@ -12,9 +12,10 @@ import re
 import socket
 import ssl
 from collections import deque
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from time import monotonic
-from typing import Literal, Mapping, Optional, Sequence
+from typing import Literal
 
 from ._concurrency import AsyncInterruptible, AsyncPermits, AsyncRuntime
 from ._hedging_async import AsyncRace, AsyncRaces
@@ -63,7 +64,7 @@ class AsyncConnection:
     def is_reusable(self) -> bool:
         return self._keep_alive and not self._buffer
 
-    async def open(self, route: Route, context: Optional[ssl.SSLContext], deadline: float) -> None:
+    async def open(self, route: Route, context: ssl.SSLContext | None, deadline: float) -> None:
         try:
             await self.socket.connect(*route.address, deadline)
             if route.tunnel_request:
@@ -151,7 +152,7 @@ class AsyncConnection:
 class _Pool:
     """The connections to one node."""
 
-    def __init__(self, route: Route, ssl_context: Optional[ssl.SSLContext]) -> None:
+    def __init__(self, route: Route, ssl_context: ssl.SSLContext | None) -> None:
         self.route = route
         self.ssl_context = ssl_context
         # Hedges have their own limits, because the requests that they follow may hold every permit.
@@ -164,7 +165,7 @@ class _Pool:
         self._idle: deque[AsyncConnection] = deque()
         self._closed = False
 
-    def take(self, reconnect_at: float) -> Optional[AsyncConnection]:
+    def take(self, reconnect_at: float) -> AsyncConnection | None:
         oldest = max(monotonic() - _IDLE_SECONDS_MAX, reconnect_at)
         with suppress(IndexError):
             while self._idle[0].idle_since <= oldest:
@@ -215,8 +216,8 @@ class AsyncExchange:
         self._limit = pool.limits.get((traffic, is_hedge))
         self._needs_new_connection = is_hedge and len(attempts.nodes) == 1
         self._has_permit = False
-        self._connection: Optional[AsyncConnection] = None
-        self._head: Optional[Response] = None
+        self._connection: AsyncConnection | None = None
+        self._head: Response | None = None
         self._is_reusable = False
         self._is_cancelled = False
 
@@ -224,7 +225,7 @@ class AsyncExchange:
     def is_responding(self) -> bool:
         return self._head is not None
 
-    async def run_until_overdue(self) -> Optional[Response]:
+    async def run_until_overdue(self) -> Response | None:
         """Returns `None` if the request is overdue, and an `AsyncRace` must continue it."""
         pause_at = self.overdue_at
         try:
@@ -306,7 +307,7 @@ class AsyncExchange:
 class _RuntimeState:
     """The part of a client that is valid in only one process and event loop."""
 
-    def __init__(self, routes: Mapping[str, Route], ssl_context: Optional[ssl.SSLContext]) -> None:
+    def __init__(self, routes: Mapping[str, Route], ssl_context: ssl.SSLContext | None) -> None:
         self.runtime = AsyncRuntime.current()
         self.pools = {url: _Pool(route, ssl_context) for url, route in routes.items()}
         self.races = AsyncRaces()
@@ -316,14 +317,14 @@ class AsyncHttp:
     """Sends requests to the nodes in `urls`, and hedges them. Never follows a redirect."""
 
     def __init__(
-        self, urls: Sequence[str], ssl_context: Optional[ssl.SSLContext], proxy: Optional[str]
+        self, urls: Sequence[str], ssl_context: ssl.SSLContext | None, proxy: str | None
     ) -> None:
         self._routes = {url: Route(url, proxy) for url in urls}
         # Loading the CA certificates is slow, so do it only if they are needed.
         if ssl_context is None and any(route.is_tls for route in self._routes.values()):
             ssl_context = ssl.create_default_context()
         self._ssl_context = ssl_context
-        self._state: Optional[_RuntimeState] = None
+        self._state: _RuntimeState | None = None
 
     async def request(
         self,

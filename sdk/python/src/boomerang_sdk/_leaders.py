@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import math
 import re
+from collections.abc import Mapping, Sequence
 from time import monotonic
-from typing import Any, Mapping, Optional, Sequence
+from typing import Any
 
 _REFRESH_SECONDS = 2.0
 # Limits the memory of a client that uses many queues.
@@ -13,7 +14,7 @@ _TABLES_MAX = 256
 _SLOT = re.compile(r"~([0-9]{1,4})~")
 
 
-def slot_of(item: Mapping[str, Any]) -> Optional[int]:
+def slot_of(item: Mapping[str, Any]) -> int | None:
     """Returns the slot that a task's or job's idempotency key names, unless it has another key."""
     match = _SLOT.match(str(item.get("idempotency_key")))
     return int(match[1]) if match and not (item.get("key") or item.get("concurrency_key")) else None
@@ -33,7 +34,7 @@ class LeaderTable:
             self._refresh_at = monotonic() + _REFRESH_SECONDS
         return is_outdated
 
-    def url_of(self, slot: int) -> Optional[str]:
+    def url_of(self, slot: int) -> str | None:
         leaders = self.leaders
         position = slot % max(1, sum(leader["slots"] for leader in leaders))
         for leader in leaders:
@@ -45,9 +46,9 @@ class LeaderTable:
 
 class LeaderTables:
     def __init__(self) -> None:
-        self._tables: dict[tuple[str, Optional[str]], LeaderTable] = {}
+        self._tables: dict[tuple[str, str | None], LeaderTable] = {}
 
-    def get(self, kind: str, queue: Optional[str]) -> LeaderTable:
+    def get(self, kind: str, queue: str | None) -> LeaderTable:
         if len(self._tables) > _TABLES_MAX:
             self._tables.clear()
         return self._tables.setdefault((kind, queue), LeaderTable())

@@ -3,9 +3,10 @@ from __future__ import annotations
 import json
 import logging
 import math
+from collections.abc import Callable, Hashable, Mapping
 from datetime import timedelta
 from time import monotonic
-from typing import TYPE_CHECKING, Any, Callable, Hashable, Mapping, Optional, Union
+from typing import TYPE_CHECKING, Any
 
 from . import _output, _tracing
 from ._concurrency import AsyncInterruptible, AsyncMonitor, log_later
@@ -51,7 +52,7 @@ class AsyncLease:
         """The lease token, `<term>.<index>`. Use it as a fencing token: compared as a pair of
         numbers, it is greater than the token of every earlier claim of the job.
         """
-        self.stopped: Optional[StopReason] = None
+        self.stopped: StopReason | None = None
         """The reason that the handler must stop, or `None` while it may continue."""
         self._client = client
         self._claim = claim
@@ -73,7 +74,7 @@ class AsyncLease:
         # Reach the parts of an app's handler that run on other threads.
         self._on_stop: list[Callable[[], None]] = []
         self._started = self._finished = self._closed = False
-        self._error: Optional[BaseException] = None
+        self._error: BaseException | None = None
         self._stuck_at = math.inf
         self._schedule = schedule
         self._start_log_upload = upload_log
@@ -207,9 +208,11 @@ class AsyncLease:
         if self._log.pending_bytes or self._progress:
             self._schedule(self)
             await self._state.until(
-                lambda: self._closed
-                or not self._seconds_left
-                or not (self._log.pending_bytes or self._progress),
+                lambda: (
+                    self._closed
+                    or not self._seconds_left
+                    or not (self._log.pending_bytes or self._progress)
+                ),
                 monotonic() + min(_FLUSH_TIMEOUT, self._seconds_left / 2),
             )
         action, fields = report
@@ -269,7 +272,7 @@ class AsyncLease:
             with self._state:
                 self._finished = True
 
-    def _log_outcome(self, report: _output.Report, result: Union[str, Exception]) -> None:
+    def _log_outcome(self, report: _output.Report, result: str | Exception) -> None:
         """Logs the attempt if it has failed.
 
         result: the job's state in the response to the report, or why there is no response.
@@ -342,7 +345,7 @@ class AsyncLease:
 
     def _end_heartbeat(
         self,
-        result: Union[_wire.LeaseExtended, Exception],
+        result: _wire.LeaseExtended | Exception,
         progress: dict[str, Any],
         sent_at: float,
         is_slow: bool,

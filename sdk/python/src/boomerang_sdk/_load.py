@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 from time import monotonic
-from typing import Any, Iterable, Mapping
+from typing import Any
 
 from ._concurrency import log_later
 from ._retries import log
@@ -62,7 +63,7 @@ class _LoadMeter:
             self._valid_until = monotonic() + _INTERVAL
             try:
                 self._measure()
-            except (OSError, LookupError, ValueError):
+            except OSError, LookupError, ValueError:
                 self._usage = {}
         return self._usage
 

@@ -9,7 +9,7 @@ import traceback
 from collections import deque
 from dataclasses import dataclass
 from datetime import timedelta
-from typing import Any, Literal, Optional
+from typing import Any, Literal
 
 from . import _requests
 from ._times import Duration, to_seconds
@@ -56,7 +56,7 @@ class JobFailure(Exception):
     """
 
     def __init__(
-        self, message: str, *, permanent: bool = False, delay: Optional[Duration] = None
+        self, message: str, *, permanent: bool = False, delay: Duration | None = None
     ) -> None:
         super().__init__(message)
         self.permanent = permanent
@@ -120,7 +120,7 @@ def completion(result: Any) -> Report:
         raise JobFailure(f"the result cannot be stored: {error}", permanent=True) from None
 
 
-def failure(error: BaseException, stopped: Optional[StopReason]) -> Report:
+def failure(error: BaseException, stopped: StopReason | None) -> Report:
     if isinstance(error, Reported):
         return error.report
     if isinstance(error, JobRelease):
@@ -144,11 +144,13 @@ def rejected(report: Report, reason: str) -> Report:
     text = f"the server rejected the attempt's outcome ({reason})"
     if fields.get("error"):
         text += f": {fields['error']}"
-    kept = {name: fields[name] for name in ("retryable", "stack", "log_tail") if name in fields}
+    kept: dict[str, Any] = {
+        name: fields[name] for name in ("retryable", "stack", "log_tail") if name in fields
+    }
     return "fail", {**kept, "error": _error_text(text)}
 
 
-def step_failure(error: Exception, retry: Optional[Retry]) -> dict[str, Any]:
+def step_failure(error: Exception, retry: Retry | None) -> dict[str, Any]:
     """Returns the fields of a step whose function has raised `error`."""
     message = _message(error)
     if isinstance(error, RuntimeError) and re.search("no (running|current) event loop", message):

@@ -23,12 +23,13 @@ import signal
 import subprocess
 import sys
 import threading
+from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
 from multiprocessing.connection import Connection, Pipe
 from time import monotonic, sleep
-from typing import Any, Callable, NoReturn, Optional, Sequence
+from typing import Any, NoReturn
 
 from . import _output
 from ._app import App
@@ -92,7 +93,7 @@ class ProcessGroup:
 class _Attempt:
     def __init__(self, lease: Lease) -> None:
         self.lease = lease
-        self._ending: Optional[BaseException] = None
+        self._ending: BaseException | None = None
 
     def end(self, ending: BaseException) -> None:
         with self.lease._state:
@@ -304,7 +305,7 @@ class _Parent:
         self._lock = threading.RLock()
         self._pid = os.getpid()
 
-    def call(self, key: Optional[_Key], method: str, *arguments: Any, **options: Any) -> float:
+    def call(self, key: _Key | None, method: str, *arguments: Any, **options: Any) -> float:
         """Returns the seconds that remain of the lease."""
         # A process that a handler has forked must not use the socket.
         if os.getpid() != self._pid:

@@ -6,16 +6,14 @@ The blocking copy of this module drops the suffix from each name, so one class c
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterable
 from functools import partial
 from typing import (
     TYPE_CHECKING,
     Any,
-    Callable,
     Generic,
-    Iterable,
-    Optional,
     TypeVar,
-    Union,
+    Unpack,
     cast,
     overload,
 )
@@ -29,8 +27,6 @@ from .errors import BoomerangError
 from .models import Cancelled, Created, Job, JobScheduleOptions, NewJob, ScheduleStored
 
 if TYPE_CHECKING:
-    from typing_extensions import Unpack
-
     from ._app import App, JobDefinition, JobHandle
     from ._client import Boomerang
 
@@ -39,7 +35,7 @@ R = TypeVar("R", covariant=True)
 T = TypeVar("T")
 
 
-def encode_value(codec: Optional[Codec], value: Any, lease: Any = None) -> Any:
+def encode_value(codec: Codec | None, value: Any, lease: Any = None) -> Any:
     if codec is None or value is None:
         return value
     encoded = Bridge.call(codec.encode, value, lease=lease)
@@ -48,14 +44,14 @@ def encode_value(codec: Optional[Codec], value: Any, lease: Any = None) -> Any:
     return _values.at("the codec's output", _values.json_value, encoded)
 
 
-def decode_value(codec: Optional[Codec], value: Any) -> Any:
+def decode_value(codec: Codec | None, value: Any) -> Any:
     # Another producer may have sent bytes that are not JSON.
     if codec is None or value is None or isinstance(value, bytes):
         return value
     return Bridge.call(codec.decode, value)
 
 
-def decode_nested(codec: Optional[Codec], value: Any) -> Any:
+def decode_nested(codec: Codec | None, value: Any) -> Any:
     """Decodes the outermost encoded parts of a value. Their contents are plain already."""
     decoded = decode_value(codec, value)
     if codec is None or decoded != value:
@@ -71,7 +67,7 @@ def submit(
     app: App,
     jobs: list[NewJob],
     send: Callable[[list[NewJob]], Any],
-    encode: Optional[Callable[[Any], Any]] = None,
+    encode: Callable[[Any], Any] | None = None,
 ) -> Any:
     """Passes jobs through the app's middleware and codec, and returns the result of `send`."""
     if not app._enqueue_middleware and app._codec is None:
@@ -159,9 +155,9 @@ class HandleCalls(Generic[R]):
     id: str
     _job: JobDefinition[Any, R]
     _client: Boomerang
-    _queue: Optional[str]
+    _queue: str | None
 
-    def result(self, *, timeout: Optional[Duration] = None) -> R:
+    def result(self, *, timeout: Duration | None = None) -> R:
         """Waits for the result. Raises `JobFailed`, or `TimeoutError` after `timeout`."""
         client = Bridge.client(self._client)
         job = client.wait_for_job(self.id, timeout=timeout, queue=self._queue)
@@ -174,20 +170,20 @@ class HandleCalls(Generic[R]):
 
     @overload
     def signal(
-        self, signal: SignalDefinition[T], payload: T, *, idempotency_key: Optional[str] = None
+        self, signal: SignalDefinition[T], payload: T, *, idempotency_key: str | None = None
     ) -> None: ...
 
     @overload
     def signal(
-        self, signal: str, payload: JsonValue = None, *, idempotency_key: Optional[str] = None
+        self, signal: str, payload: JsonValue = None, *, idempotency_key: str | None = None
     ) -> None: ...
 
     def signal(
         self,
-        signal: Union[SignalDefinition[Any], str],
+        signal: SignalDefinition[Any] | str,
         payload: Any = None,
         *,
-        idempotency_key: Optional[str] = None,
+        idempotency_key: str | None = None,
     ) -> None:
         """Sends a signal to the job's `wait`. Raises `TooLate` if the job has finished.
 

@@ -5,17 +5,14 @@ The blocking copy of this module drops the suffix from each name, so one class c
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
 from typing import (
     TYPE_CHECKING,
     Any,
-    Awaitable,
-    Callable,
     Generic,
-    Iterable,
-    Optional,
     TypeVar,
-    Union,
+    Unpack,
     cast,
     overload,
 )
@@ -29,8 +26,6 @@ from .errors import BoomerangError
 from .models import Cancelled, Created, Job, JobScheduleOptions, NewJob, ScheduleStored
 
 if TYPE_CHECKING:
-    from typing_extensions import Unpack
-
     from ._app import App, JobDefinition, JobHandle
     from ._client import Boomerang
 
@@ -39,7 +34,7 @@ R = TypeVar("R", covariant=True)
 T = TypeVar("T")
 
 
-async def encode_value_async(codec: Optional[Codec], value: Any, lease: Any = None) -> Any:
+async def encode_value_async(codec: Codec | None, value: Any, lease: Any = None) -> Any:
     if codec is None or value is None:
         return value
     encoded = await AsyncBridge.call(codec.encode, value, lease=lease)
@@ -48,14 +43,14 @@ async def encode_value_async(codec: Optional[Codec], value: Any, lease: Any = No
     return _values.at("the codec's output", _values.json_value, encoded)
 
 
-async def decode_value_async(codec: Optional[Codec], value: Any) -> Any:
+async def decode_value_async(codec: Codec | None, value: Any) -> Any:
     # Another producer may have sent bytes that are not JSON.
     if codec is None or value is None or isinstance(value, bytes):
         return value
     return await AsyncBridge.call(codec.decode, value)
 
 
-async def decode_nested_async(codec: Optional[Codec], value: Any) -> Any:
+async def decode_nested_async(codec: Codec | None, value: Any) -> Any:
     """Decodes the outermost encoded parts of a value. Their contents are plain already."""
     decoded = await decode_value_async(codec, value)
     if codec is None or decoded != value:
@@ -71,7 +66,7 @@ async def submit_async(
     app: App,
     jobs: list[NewJob],
     send: Callable[[list[NewJob]], Awaitable[Any]],
-    encode: Optional[Callable[[Any], Awaitable[Any]]] = None,
+    encode: Callable[[Any], Awaitable[Any]] | None = None,
 ) -> Any:
     """Passes jobs through the app's middleware and codec, and returns the result of `send`."""
     if not app._enqueue_middleware and app._codec is None:
@@ -160,9 +155,9 @@ class AsyncHandleCalls(Generic[R]):
     id: str
     _job: JobDefinition[Any, R]
     _client: Boomerang
-    _queue: Optional[str]
+    _queue: str | None
 
-    async def result_async(self, *, timeout: Optional[Duration] = None) -> R:
+    async def result_async(self, *, timeout: Duration | None = None) -> R:
         """Waits for the result. Raises `JobFailed`, or `TimeoutError` after `timeout`."""
         client = AsyncBridge.client(self._client)
         job = await client.wait_for_job(self.id, timeout=timeout, queue=self._queue)
@@ -175,20 +170,20 @@ class AsyncHandleCalls(Generic[R]):
 
     @overload
     async def signal_async(
-        self, signal: SignalDefinition[T], payload: T, *, idempotency_key: Optional[str] = None
+        self, signal: SignalDefinition[T], payload: T, *, idempotency_key: str | None = None
     ) -> None: ...
 
     @overload
     async def signal_async(
-        self, signal: str, payload: JsonValue = None, *, idempotency_key: Optional[str] = None
+        self, signal: str, payload: JsonValue = None, *, idempotency_key: str | None = None
     ) -> None: ...
 
     async def signal_async(
         self,
-        signal: Union[SignalDefinition[Any], str],
+        signal: SignalDefinition[Any] | str,
         payload: Any = None,
         *,
-        idempotency_key: Optional[str] = None,
+        idempotency_key: str | None = None,
     ) -> None:
         """Sends a signal to the job's `wait`. Raises `TooLate` if the job has finished.
 

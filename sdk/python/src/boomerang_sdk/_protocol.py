@@ -5,7 +5,8 @@ from __future__ import annotations
 import base64
 import re
 import urllib.request
-from typing import Any, Mapping, NamedTuple, Optional
+from collections.abc import Mapping
+from typing import Any, NamedTuple
 from urllib.parse import quote, unquote, urlsplit
 
 _STATUS_LINE = re.compile(r"HTTP/1\.[01] (\d{3})\b")
@@ -65,7 +66,7 @@ class Route:
     proxy: the proxy's URL, or an empty string for none. `None` selects it from the environment.
     """
 
-    def __init__(self, url: str, proxy: Optional[str]) -> None:
+    def __init__(self, url: str, proxy: str | None) -> None:
         parts = urlsplit(url)
         if parts.username is not None:
             raise ValueError(

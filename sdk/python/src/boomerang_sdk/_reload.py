@@ -8,9 +8,9 @@ from __future__ import annotations
 import importlib.util
 import os
 import signal
+from collections.abc import Sequence
 from contextlib import suppress
 from time import monotonic, sleep
-from typing import Sequence
 
 from ._processes import ProcessGroup, set_up_logging
 from ._retries import log

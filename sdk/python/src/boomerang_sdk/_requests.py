@@ -10,8 +10,9 @@ import re
 import secrets
 import time
 import weakref
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import datetime, timedelta
-from typing import Any, Iterable, Iterator, Mapping, Optional, Sequence, TypeVar, Union
+from typing import Any, TypeVar
 from urllib.parse import quote, urlencode
 
 from . import errors
@@ -36,9 +37,7 @@ _Options = TypeVar("_Options", bound=Mapping[str, Any])
 _ENCODER = json.JSONEncoder(ensure_ascii=False, allow_nan=False, separators=(",", ":"))
 
 
-def authorization(
-    client: Optional[str], password: Optional[str], key: Optional[str]
-) -> dict[str, str]:
+def authorization(client: str | None, password: str | None, key: str | None) -> dict[str, str]:
     if (client is None) != (password is None):
         raise ValueError("client and password must be given together")
     if key is not None and client is not None:
@@ -156,13 +155,13 @@ def with_idempotency_key(options: Mapping[str, Any]) -> dict[str, Any]:
 
 def batches(
     items: Iterable[Mapping[str, Any]],
-) -> Iterator[tuple[Optional[str], list[int], list[bytes]]]:
+) -> Iterator[tuple[str | None, list[int], list[bytes]]]:
     """Splits tasks or jobs in the API's format into request-sized batches, each for one queue.
 
     Yields the queue, the positions of the batch's items in `items`, and the encoded items.
     """
-    pending: dict[Optional[str], tuple[list[int], list[bytes]]] = {}
-    sizes: dict[Optional[str], int] = {}
+    pending: dict[str | None, tuple[list[int], list[bytes]]] = {}
+    sizes: dict[str | None, int] = {}
     for position, item in enumerate(items):
         queue = queue_of(item)
         body = encode(item)
@@ -194,14 +193,14 @@ def split(items: Iterable[_Options], bytes_max: int) -> list[list[_Options]]:
     return lists
 
 
-def queue_of(item: Mapping[str, Any]) -> Optional[str]:
+def queue_of(item: Mapping[str, Any]) -> str | None:
     """Returns the queue of the item's batch. The node rejects a queue that is not a string."""
     queue = item.get("queue")
     return queue if isinstance(queue, str) else None
 
 
 def batch_body(
-    kind: str, queue: Optional[str], items: Sequence[bytes], with_leaders: bool = False
+    kind: str, queue: str | None, items: Sequence[bytes], with_leaders: bool = False
 ) -> bytes:
     """kind: the name of the list, such as `tasks`."""
     queue_field = b"" if queue is None else b'"queue":%b,' % encode(queue)
@@ -272,15 +271,15 @@ def map_batch_index(
     return mapped
 
 
-def batch_result(wire: Mapping[str, Any]) -> Union[Created, errors.BoomerangError]:
+def batch_result(wire: Mapping[str, Any]) -> Created | errors.BoomerangError:
     if "problem" in wire:
         return errors.error_from_problem(wire["problem"])
     return Created.of(wire)
 
 
 def after_retry(
-    previous: Union[Created, errors.BoomerangError], result: Union[Created, errors.BoomerangError]
-) -> Union[Created, errors.BoomerangError]:
+    previous: Created | errors.BoomerangError, result: Created | errors.BoomerangError
+) -> Created | errors.BoomerangError:
     """Combines the results of two attempts to create a task or job.
 
     After an unknown outcome, a later rejection does not prove that the item was not stored.

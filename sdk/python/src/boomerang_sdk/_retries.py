@@ -8,8 +8,8 @@ import random
 import re
 import secrets
 import time
+from collections.abc import Sequence
 from datetime import timedelta
-from typing import Optional, Sequence
 
 from ._leaders import LeaderTable, LeaderTables
 from .errors import NOT_EXECUTED, BoomerangError, MaybeDone, NotLeader, Unreachable
@@ -40,7 +40,7 @@ RETRYABLE = (MaybeDone, *NOT_EXECUTED)
 log = logging.getLogger("boomerang_sdk")
 
 
-def backoff(failures: int, minimum: Optional[timedelta] = None) -> float:
+def backoff(failures: int, minimum: timedelta | None = None) -> float:
     """Returns the jittered delay in seconds after `failures` consecutive failures."""
     delay = min(_BACKOFF_MAX, _BACKOFF_BASE * 2.0 ** min(failures, 16)) * random.uniform(0.5, 1.0)
     return max(delay, minimum.total_seconds()) if minimum else delay
@@ -94,7 +94,7 @@ class Nodes:
     def __len__(self) -> int:
         return len(self.urls)
 
-    def find(self, location: str) -> Optional[str]:
+    def find(self, location: str) -> str | None:
         """Returns the configured address that a redirect's `Location` points to, unless silent."""
         return next(
             (
@@ -216,7 +216,7 @@ class Attempts:
         """If false, the call fails when it would have to wait before a retry."""
         self.waits_for_restart = True
         """If false, the call fails as soon as no node accepts a connection."""
-        self.claim: Optional[Claim] = None
+        self.claim: Claim | None = None
         self.outcome_unknown = False
         self.has_paid_for_hedge = False
         self._attempt_timeout = attempt_timeout + wait
@@ -247,9 +247,7 @@ class Attempts:
             self._redirects_left -= 1
             self.url = leader
 
-    def route_batch(
-        self, kind: str, queue: Optional[str], slot: Optional[int]
-    ) -> Optional[LeaderTable]:
+    def route_batch(self, kind: str, queue: str | None, slot: int | None) -> LeaderTable | None:
         """Sends the next attempt to the slot's leader. Returns a table that it must refresh."""
         if slot is None or len(self.nodes) == 1:
             return None

@@ -12,9 +12,10 @@ import socket
 import ssl
 import threading
 from collections import deque
+from collections.abc import Awaitable
 from contextlib import suppress
 from time import monotonic
-from typing import Any, Awaitable, Optional
+from typing import Any
 
 from ._concurrency import resolve, wait_until
 
@@ -94,9 +95,9 @@ class AsyncSocket(asyncio.BufferedProtocol):
         self._descriptor = -1
         self._buffer = memoryview(bytearray(_READ_BYTES))
         self._chunks: deque[bytes] = deque()
-        self._waiter: Optional[asyncio.Future[None]] = None
+        self._waiter: asyncio.Future[None] | None = None
         self._paused = self._closed = False
-        self._error: Optional[Exception] = None
+        self._error: Exception | None = None
 
     def get_buffer(self, _: int) -> memoryview:
         return self._buffer
@@ -109,7 +110,7 @@ class AsyncSocket(asyncio.BufferedProtocol):
             self._paused = True
             self._transport.pause_reading()
 
-    def connection_lost(self, error: Optional[Exception]) -> None:
+    def connection_lost(self, error: Exception | None) -> None:
         self._closed, self._error = True, error
         if self._waiter:
             resolve(self._waiter)
@@ -174,5 +175,5 @@ class AsyncSocket(asyncio.BufferedProtocol):
     async def _within(deadline: float, operation: Awaitable[Any]) -> Any:
         try:
             return await asyncio.wait_for(operation, deadline - monotonic())
-        except asyncio.TimeoutError:
+        except TimeoutError:
             raise TimeoutError("timed out") from None

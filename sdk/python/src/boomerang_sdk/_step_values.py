@@ -17,10 +17,11 @@ from __future__ import annotations
 import dataclasses
 import sys
 from collections import Counter, OrderedDict, defaultdict, deque
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from datetime import datetime, timedelta
 from functools import lru_cache, partial
-from typing import Any, Callable, Iterable
+from typing import Any
 from weakref import WeakValueDictionary
 from zoneinfo import ZoneInfo
 
@@ -92,7 +93,8 @@ def _find_type(name: str) -> type:
     for kind in kinds:
         if _name_of(kind) == name:
             return _stored_types.setdefault(name, kind)
-        kinds.extend(child for child in type.__subclasses__(kind) if child.__base__ is kind)
+        children: list[type] = type.__subclasses__(kind)
+        kinds.extend(child for child in children if child.__base__ is kind)
     raise TypeNotFound(
         f"its type {name} is not imported: import it outside the step's function and pass it to "
         "`with_result`, or keep it as an alias"

@@ -3,17 +3,16 @@
 from __future__ import annotations
 
 import re
-from datetime import datetime, timedelta, timezone
+from datetime import UTC, datetime, timedelta
 from functools import lru_cache
-from typing import Union
 
-Duration = Union[timedelta, str]
+Duration = timedelta | str
 """A `timedelta`, or a string with a unit, such as `"90s"`, `"1h30m"` or `"3 days"`."""
 
-Instant = Union[datetime, str]
+Instant = datetime | str
 """A timezone-aware `datetime`, or an RFC 3339 string."""
 
-_EPOCH = datetime(1970, 1, 1, tzinfo=timezone.utc)
+_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _MS = timedelta(milliseconds=1)
 # The names and milliseconds of each unit, largest first. The first name is used for output.
 _UNITS = {
@@ -82,11 +81,10 @@ def parse_duration(value: str, option: str = "duration") -> timedelta:
     return _MS * sum(int(count) * size for count, size in zip(match.groups("0"), _UNITS.values()))
 
 
-def parse_timestamp(value: Union[int, str]) -> datetime:
+def parse_timestamp(value: int | str) -> datetime:
     if isinstance(value, int):
         return _EPOCH + timedelta(milliseconds=value)
-    # Python 3.9 cannot parse the 'Z' suffix.
-    return datetime.fromisoformat(value.replace("Z", "+00:00"))
+    return datetime.fromisoformat(value)
 
 
 def to_seconds(value: Duration, option: str) -> float:

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Iterator, Optional
 
 try:
     from opentelemetry import context, trace
@@ -23,7 +23,7 @@ def request_headers() -> dict[str, str]:
 
 
 @contextmanager
-def continue_trace(traceparent: Optional[str]) -> Iterator[None]:
+def continue_trace(traceparent: str | None) -> Iterator[None]:
     """Makes the server's span the parent of spans that start inside the block.
 
     Keeps the current span if it is in the same trace, as it is in an instrumented web framework.

@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import math
 from collections import Counter, defaultdict, deque
+from collections.abc import Callable, Collection, Hashable
 from time import monotonic
-from typing import TYPE_CHECKING, Any, Callable, Collection, Hashable
+from typing import TYPE_CHECKING, Any
 
 from ._concurrency import AsyncExecutor, AsyncMonitor
 from ._requests import BATCH_BYTES_MAX, batch_body, encode

@@ -19,7 +19,9 @@ import operator
 import sys
 import types
 import typing
+from annotationlib import Format, get_annotations
 from collections import abc, deque
+from collections.abc import Callable, Collection, Iterator
 from contextlib import suppress
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
@@ -27,7 +29,7 @@ from enum import Enum, Flag
 from functools import cached_property, lru_cache, partial
 from itertools import product
 from pathlib import PurePath
-from typing import Any, Callable, Collection, Iterator, Literal, NamedTuple, TypeVar, Union
+from typing import Any, Literal, NamedTuple, TypeVar, Union
 from uuid import UUID
 
 Convert = Callable[[Any], Any]
@@ -63,7 +65,7 @@ def at(path: str, convert: Convert, value: Any) -> Any:
         raise
 
 
-def _expect(value: Any, kinds: Union[type, tuple[type, ...]], name: str) -> Any:
+def _expect(value: Any, kinds: type | tuple[type, ...], name: str) -> Any:
     # Errors omit the value, which may be confidential.
     if not isinstance(value, kinds) or (isinstance(value, bool) and kinds is not bool):
         raise ValidationError(f"expected {name}, got {type(value).__name__}")
@@ -262,17 +264,14 @@ def _scalar(
         _expect(value, json_kinds, kind.__name__)
         try:
             return parse(value)
-        except (ValueError, ArithmeticError):
+        except ValueError, ArithmeticError:
             raise ValidationError(f"not a valid {kind.__name__}") from None
 
     return Converter(lambda value: to_json(_expect(value, kind, kind.__name__)), decode)
 
 
 def _iso_8601(kind: Any) -> Converter:
-    # Python 3.9 cannot parse the 'Z' suffix.
-    return _scalar(
-        kind, kind.isoformat, lambda text: kind.fromisoformat(text.replace("Z", "+00:00"))
-    )
+    return _scalar(kind, kind.isoformat, kind.fromisoformat)
 
 
 def _plain(kind: type) -> Converter:
@@ -571,7 +570,7 @@ def _compile(hint: Any, compiled: dict[Any, Converter]) -> Converter:
     if kind is Literal:
         return _literal(arguments)
     members = [_compile(argument, compiled) for argument in arguments if argument is not ...]
-    if kind in (Union, getattr(types, "UnionType", Union)):
+    if kind is Union:
         if len(arguments) == 2 and type(None) in arguments:
             return _optional(members[1] if arguments[0] is type(None) else members[0])
         return _union(members)
@@ -632,7 +631,7 @@ def annotation(function: Any, name: str = "return") -> Any:
         return function
     if not inspect.isroutine(function):
         function = function.__call__
-    written = getattr(function, "__annotations__", {}).get(name, Any)
+    written = get_annotations(function, format=Format.FORWARDREF).get(name, Any)
     if written is Any:
         return Any
     key = (written, repr(written), getattr(function, "__module__", None))

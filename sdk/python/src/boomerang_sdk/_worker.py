@@ -29,18 +29,13 @@ import re
 import secrets
 import socket
 from collections import deque
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import islice
 from time import monotonic
 from typing import (
     TYPE_CHECKING,
     Any,
-    Callable,
-    Iterator,
-    Mapping,
     NamedTuple,
-    Optional,
-    Sequence,
-    Union,
 )
 
 from . import _output
@@ -104,10 +99,10 @@ class Worker:
         client: Boomerang,
         handlers: Mapping[str, Callable[[Job, Lease], Any]],
         *,
-        queues: Union[str, Sequence[str]] = "default",
+        queues: str | Sequence[str] = "default",
         concurrency: int = 1,
         prefetch: int = 0,
-        id: Optional[str] = None,
+        id: str | None = None,
         capacity: Resources = {},
         load_max: int = 90,
         version: str = "",
@@ -292,7 +287,7 @@ class Worker:
         finally:
             self._start_jobs(claim, claimed, sent_at)
 
-    def _new_claim(self) -> Optional[dict[str, Any]]:
+    def _new_claim(self) -> dict[str, Any] | None:
         """Reserves the free slots, if any, and returns a claim. `_start_jobs` releases them."""
         slots = self._slots.reserve()
         if not slots:
@@ -301,7 +296,7 @@ class Worker:
         return {**claim, "prefetch": True} if self._prefetched else claim
 
     def _start_jobs(
-        self, claim: Optional[Mapping[str, Any]], claimed: list[_wire.Lease], sent_at: float
+        self, claim: Mapping[str, Any] | None, claimed: list[_wire.Lease], sent_at: float
     ) -> None:
         """Ends the claim's reservation and starts the jobs that it returned."""
         schedule = Runtime.from_any_thread(self._upkeep.schedule)
@@ -417,7 +412,7 @@ class _Lifecycle:
         """When a stopping worker tells its remaining handlers to stop."""
         self.ended = False
         """Whether the worker has reported or given up all jobs, which ends its loops."""
-        self.error: Optional[Exception] = None
+        self.error: Exception | None = None
         """The first fatal error."""
         self._changed = Monitor()
         self._monitors = [self._changed]
@@ -597,9 +592,11 @@ class _PrefetchQueue:
         with lifecycle.lock:
             release_at = self._release_at = min(self._waiting.values(), default=math.inf)
             self._added.until(
-                lambda: self._release_at < release_at
-                or lifecycle.ended
-                or (lifecycle.stopping and self._waiting),
+                lambda: (
+                    self._release_at < release_at
+                    or lifecycle.ended
+                    or (lifecycle.stopping and self._waiting)
+                ),
                 release_at,
             )
             self._release()
@@ -661,7 +658,7 @@ class _Registration:
         profile: Mapping[str, Any],
         heartbeat_interval: float,
     ) -> None:
-        self.prepare: Optional[Callable[[], Any]] = None
+        self.prepare: Callable[[], Any] | None = None
         """Runs before the first registration, with the same retries."""
         self._lifecycle = lifecycle
         self._slots = slots
@@ -720,7 +717,7 @@ class _WorkerApi:
         return self._send_claim("/poll", body, self._client._attempt_timeout, wait)
 
     def report(
-        self, batch: list[_Finished], claim: Optional[Mapping[str, Any]]
+        self, batch: list[_Finished], claim: Mapping[str, Any] | None
     ) -> tuple[_wire.ReportResults, float]:
         reports = b",".join(item.encoded for item in batch)
         if claim:
@@ -735,7 +732,7 @@ class _WorkerApi:
         self,
         method: str,
         suffix: str,
-        body: Optional[object] = None,
+        body: object | None = None,
         *,
         timeout: float = math.inf,
         **options: Any,

@@ -2,16 +2,21 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Callable, Literal, Mapping, Sequence, TypedDict, Union
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    Literal,
+    TypedDict,
+    Unpack,
+)
 
 from ._requests import check_options, to_wire
 from ._times import Duration, Instant
 from .models import Retry, StepJob
 
 if TYPE_CHECKING:
-    from typing_extensions import Unpack
-
     from ._app import JobDefinition
 
 
@@ -21,19 +26,19 @@ class StepAction(StepJob, total=False):
     For a job, set `handler`, `command` or `container`.
     """
 
-    callback: Union[str, Mapping[str, Any]]
+    callback: str | Mapping[str, Any]
     """A URL, or a `Callback` with `"signed": True` in place of `secret`.
 
     The response body becomes the step's output.
     """
-    handler: Union[str, JobDefinition[Any, Any], Callable[..., Any]]
+    handler: str | JobDefinition[Any, Any] | Callable[..., Any]
     """A handler name, an app's job, or a function, which the builder adds to `Workflow.handlers`.
 
     The handler's result becomes the step's output.
     """
     payload: Any
     """JSON for the callback or job. References like `{{input}}` are replaced by their values."""
-    workflow: Union[str, Mapping[str, Any]]
+    workflow: str | Mapping[str, Any]
     """The workflow to start as a child run: a name, or `{"name": ..., "version": 2}`."""
     input: Any
     """The input of the child run."""
@@ -62,7 +67,7 @@ class FinallyOptions(StepAction, total=False):
 
 
 class _FanOutOptions(FinallyOptions, total=False):
-    for_each: Union[str, int, Sequence[Any]]
+    for_each: str | int | Sequence[Any]
     """A list or a count. Runs one child step per item. Each can use `{{item}}` and `{{index}}`."""
     children: str
     """A reference to a list of `{"template": ..., "item": ...}` objects.
@@ -82,7 +87,7 @@ class Compensation(_FanOutOptions, total=False):
 
 
 class StepOptions(_FanOutOptions, total=False):
-    after: Sequence[Union[Step, str]]
+    after: Sequence[Step | str]
     when: Literal["all_succeeded", "all_done", "any_succeeded", "any_failed", "none_failed"]
     """The required outcome of the steps in `after`. If it is not met, this step is `omitted`."""
     compensate: Compensation

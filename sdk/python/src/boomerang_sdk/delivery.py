@@ -8,9 +8,10 @@ import hashlib
 import hmac
 import json
 import math
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
-from typing import Any, Mapping, NamedTuple, Optional, Sequence
+from typing import Any, NamedTuple
 from urllib.parse import unquote
 
 from ._times import Duration, parse_timestamp, to_seconds
@@ -26,7 +27,7 @@ class Rejected(Exception):
     """
 
     def __init__(
-        self, message: str, *, status: int = 422, retry_after: Optional[Duration] = None
+        self, message: str, *, status: int = 422, retry_after: Duration | None = None
     ) -> None:
         super().__init__(message)
         self.status = status
@@ -65,14 +66,14 @@ class Delivery:
     fence: Fence
     client: str
     """The client that owns the task."""
-    name: Optional[str]
-    correlation_id: Optional[str]
-    traceparent: Optional[str]
+    name: str | None
+    correlation_id: str | None
+    traceparent: str | None
     """W3C Trace Context header that identifies this delivery's span."""
     content_type: str
     body: bytes
     """The raw payload."""
-    dead_letter: Optional[DeadLetterCopy]
+    dead_letter: DeadLetterCopy | None
     """Set only if this delivery is the copy of a dead letter."""
 
     @property
@@ -95,7 +96,7 @@ class Delivery:
     def of(cls, headers: Mapping[str, str], body: bytes) -> Delivery:
         """Parses a request. Header names must be lowercase. Raises `Rejected` if malformed."""
 
-        def decoded_header(name: str) -> Optional[str]:
+        def decoded_header(name: str) -> str | None:
             value = headers.get(f"x-boomerang-{name}")
             return None if value is None else unquote(value)
 
@@ -156,7 +157,7 @@ def verify(
             headers[f"webhook-{name}"] for name in ("id", "timestamp", "signature")
         )
         signed_at = int(timestamp)
-    except (KeyError, ValueError):
+    except KeyError, ValueError:
         raise Rejected(
             "missing or invalid webhook-id, webhook-timestamp or webhook-signature header",
             status=401,

@@ -7,7 +7,7 @@ own retries have used up its `timeout`.
 from __future__ import annotations
 
 from datetime import timedelta
-from typing import TYPE_CHECKING, ClassVar, Optional
+from typing import TYPE_CHECKING, ClassVar
 
 if TYPE_CHECKING:
     from . import _wire
@@ -18,16 +18,16 @@ class BoomerangError(Exception):
 
     code: ClassVar[str] = "failed"
     """Stable, machine-readable error code."""
-    _url: Optional[str] = None
+    _url: str | None = None
     """The address of the node that rejected the request."""
 
     def __init__(
         self,
         detail: str,
         *,
-        advice: Optional[str] = None,
-        status: Optional[int] = None,
-        retry_after: Optional[timedelta] = None,
+        advice: str | None = None,
+        status: int | None = None,
+        retry_after: timedelta | None = None,
     ) -> None:
         super().__init__(f"{detail} ({advice})" if advice else detail)
         self.detail = detail
@@ -44,7 +44,7 @@ class InvalidRequest(BoomerangError):
     """The request failed validation and had no effect. Retrying will not help."""
 
     code = "invalid_request"
-    field: Optional[str] = None
+    field: str | None = None
     """Path of the invalid field in the HTTP API, such as `callback.url` or `tasks[3].delay`."""
 
 
@@ -70,9 +70,9 @@ class TooLate(BoomerangError):
     """The task, job or run has already started or finished, so the request had no effect."""
 
     code = "too_late"
-    occurrence: Optional[int] = None
+    occurrence: int | None = None
     """The occurrence that may be in flight, counted from 0."""
-    attempt: Optional[int] = None
+    attempt: int | None = None
     """The attempt that may be in flight, counted from 1."""
 
 
@@ -80,7 +80,7 @@ class Conflict(BoomerangError):
     """The request conflicts with the current state, such as a `key` in use. It had no effect."""
 
     code = "conflict"
-    version: Optional[int] = None
+    version: int | None = None
     """The task's current version."""
 
 
@@ -154,7 +154,7 @@ def error_from_problem(problem: _wire.Problem) -> BoomerangError:
     return error
 
 
-def error_from_status(status: int, text: str, retry_after: Optional[timedelta]) -> BoomerangError:
+def error_from_status(status: int, text: str, retry_after: timedelta | None) -> BoomerangError:
     """Converts an error response that has no RFC 9457 problem body, such as one from a proxy."""
     error_class = {429: Overloaded, 503: Unreachable, 502: MaybeDone, 504: MaybeDone}.get(
         status, BoomerangError

@@ -3,9 +3,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
-from typing import Any, Literal, Mapping, Optional, Sequence, TypedDict, TypeVar, Union
+from typing import Any, Literal, TypedDict, TypeVar
 
 from ._protocol import decode_field
 from ._times import Duration, Instant, parse_duration, parse_timestamp
@@ -416,30 +417,30 @@ class BrokerCredentials(TypedDict, total=False):
     nothing.
     """
 
-    username: Optional[str]
-    password: Optional[str]
-    mechanism: Optional[str]
+    username: str | None
+    password: str | None
+    mechanism: str | None
     """`plain`, or for Kafka `scram-sha-256`, `scram-sha-512` or `oauthbearer`. Default: for
     Kafka, `oauthbearer` if `token` or the URL's `token_url` is set, or else the destination's
     current SCRAM mechanism; otherwise `plain`. With `token_url`, `username` and `password`
     are the OAuth client's ID and secret.
     """
-    token: Optional[str]
+    token: str | None
     """A NATS token, or a fixed token for Kafka's `oauthbearer`."""
-    nkey: Optional[str]
+    nkey: str | None
     """NATS only: an NKey seed, or the contents of a `.creds` file."""
 
 
 class BrokerTls(TypedDict, total=False):
     """PEM texts for the TLS connections to a broker."""
 
-    ca: Optional[str]
+    ca: str | None
     """Root certificates that replace the system's, or the servers' own certificates, to pin
     them.
     """
-    cert: Optional[str]
+    cert: str | None
     """The client's certificate chain."""
-    key: Optional[str]
+    key: str | None
     """The private key of `cert`."""
 
 
@@ -448,29 +449,29 @@ class Callback(TypedDict, total=False):
     accepted in place of this object.
     """
 
-    url: Optional[str]
+    url: str | None
     """Receiver URL: `http://`, `https://`, `grpc://`, `tcp://`, `udp://`, `queue://`,
     `workflow://` or `destination://`.
     """
-    destination: Optional[str]
+    destination: str | None
     """Name of a destination, which is looked up for each attempt."""
-    path: Optional[str]
+    path: str | None
     """Path to append to the destination's URL, such as `/orders/17`."""
-    method: Optional[str]
+    method: str | None
     """HTTP only: `POST`, `PUT`, `PATCH`, `DELETE` or `GET`. Default: `POST`."""
-    headers: Optional[Mapping[str, str]]
+    headers: Mapping[str, str] | None
     """HTTP only: additional request headers. Their values are never returned."""
-    secret: Optional[str]
+    secret: str | None
     """HTTP only: Standard Webhooks secret for signing deliveries, either `whsec_` followed by
     base64 or any other text. Never returned.
     """
-    timeout: Optional[Duration]
+    timeout: Duration | None
     """How long to wait for the receiver's response."""
-    acknowledge: Optional[bool]
+    acknowledge: bool | None
     """UDP only: wait for a reply datagram. Otherwise an attempt succeeds once it is sent."""
-    http2: Optional[bool]
+    http2: bool | None
     """HTTP without TLS only: use HTTP/2 with prior knowledge."""
-    follow_redirects: Optional[bool]
+    follow_redirects: bool | None
     """HTTP only: follow redirects. Otherwise a redirect fails the attempt."""
 
 
@@ -515,16 +516,16 @@ class Container(_ContainerRequired, total=False):
 class CreateOptions(TypedDict, total=False):
     """The options for creating a task, job or run that all three have."""
 
-    delay: Optional[Duration]
-    due: Optional[Instant]
-    idempotency_key: Optional[str]
+    delay: Duration | None
+    due: Instant | None
+    idempotency_key: str | None
     """Repeating a request with the same idempotency key returns the original item. Default: a
     new random key for each call. Set your own to deduplicate across calls and processes.
     """
-    name: Optional[str]
-    labels: Optional[Mapping[str, str]]
-    key: Optional[str]
-    on_conflict: Optional[OnConflict]
+    name: str | None
+    labels: Mapping[str, str] | None
+    key: str | None
+    on_conflict: OnConflict | None
     """What a create request does if an unfinished item already has its key. The default is to
     keep that item.
 
@@ -566,7 +567,7 @@ DeadLetterFilter = TypedDict(
         "key": str,
         # Matches dead letters that have all of these labels. Each is `key=value` for an exact
         # match, or `key=prefix*` for a prefix match.
-        "label": Union[str, Sequence[str]],
+        "label": str | Sequence[str],
     },
     total=False,
 )
@@ -587,49 +588,49 @@ class DestinationSettings(_DestinationSettingsRequired, total=False):
     Limits apply to the whole cluster, and waiting for a limit does not use an attempt.
     """
 
-    method: Optional[str]
+    method: str | None
     """HTTP only: the method for callbacks that set none. Default: `POST`."""
-    timeout: Optional[Duration]
+    timeout: Duration | None
     """The timeout for callbacks that set none. Default: the node's timeout."""
-    rate_limit: Optional[int]
+    rate_limit: int | None
     """Maximum number of attempts per `rate_period`, evenly spaced. 0, the default, means no
     limit.
     """
-    rate_period: Optional[Duration]
+    rate_period: Duration | None
     """The period for `rate_limit`. Default: one second."""
-    concurrency: Optional[int]
+    concurrency: int | None
     """Maximum number of attempts in flight. 0, the default, means no limit."""
-    allowed_clients: Optional[Sequence[str]]
+    allowed_clients: Sequence[str] | None
     """The clients that may use the destination, or `*` for all clients of the namespace. A
     client that may change destinations can always use them.
     """
-    secrets: Optional[Sequence[str]]
+    secrets: Sequence[str] | None
     """Standard Webhooks secrets. Each delivery carries one signature per secret, which allows
     rotation. Never returned. If absent, the stored secrets are kept. That is rejected if the
     URL's origin changes.
     """
-    headers: Optional[Mapping[str, str]]
+    headers: Mapping[str, str] | None
     """Additional headers of an HTTP request or a broker's message. Their values are never
     returned. If absent, they are kept like `secrets`.
     """
-    credentials: Optional[BrokerCredentials]
+    credentials: BrokerCredentials | None
     """Never returned. If absent, the stored credentials are kept. That is rejected if the URL's
     scheme or servers change. Empty credentials (`{}`) remove the stored ones.
     """
-    tls: Optional[BrokerTls]
+    tls: BrokerTls | None
     """Never returned. If absent, the stored settings are kept, like `credentials`."""
 
 
 class EventFilter(TypedDict, total=False):
     """Selects the items that match all given fields."""
 
-    event: Union[EventKind, Sequence[EventKind]]
+    event: EventKind | Sequence[EventKind]
     """Filter by event type; repeatable."""
     client: str
     """Matches events of this client, given by name or by a number such as `#17`."""
     task: str
     """Matches events of this task. `@` followed by a name refers to a schedule."""
-    label: Union[str, Sequence[str]]
+    label: str | Sequence[str]
     """Matches events of tasks that have all of these labels. Each is `key=value` for an exact
     match, or `key=prefix*` for a prefix match.
     """
@@ -638,13 +639,13 @@ class EventFilter(TypedDict, total=False):
 class JobChange(TypedDict, total=False):
     """Changes to a job. Absent fields are left unchanged."""
 
-    due: Optional[Instant]
+    due: Instant | None
     """New due time. Set at most one of `due` and `delay`."""
-    delay: Optional[Duration]
+    delay: Duration | None
     """New due time relative to now."""
-    content_type: Optional[str]
+    content_type: str | None
     """Media type of the new payload. Only with `payload`."""
-    priority: Optional[int]
+    priority: int | None
     """From 0 to the queue's `priorities` minus 1."""
     payload: Any
     """New input of the handler or command. Encoded like a task's payload. A string, bytes or any
@@ -668,7 +669,7 @@ class JobFilter(TypedDict, total=False):
     """Matches jobs of this client, given by name or by a number such as `#17`."""
     name: str
     """Matches jobs with exactly this name."""
-    label: Union[str, Sequence[str]]
+    label: str | Sequence[str]
     """Matches jobs that have all of these labels. Each is `key=value` for an exact match, or
     `key=prefix*` for a prefix match. Uses an index.
     """
@@ -725,7 +726,7 @@ class JobTemplate(TypedDict, total=False):
     """Default: `default`."""
     name: str
     """Default: the schedule's name."""
-    command: Union[str, Sequence[str]]
+    command: str | Sequence[str]
     """A command for `sh -c`, or an array of a program and its arguments."""
     handler: str
     """Name of a function registered with the worker, at most 512 bytes. Cannot be combined with
@@ -783,13 +784,13 @@ class KeyOverrides(TypedDict, total=False):
 class NewJob(TypedDict, total=False):
     """A job to create: a command, a container, a handler call, or only a payload."""
 
-    queue: Optional[str]
+    queue: str | None
     """Queue name; the queue is created on first use. Default: `default`."""
-    name: Optional[str]
+    name: str | None
     """Name for display and filtering. It need not be unique."""
-    command: Optional[Union[str, Sequence[str]]]
+    command: str | Sequence[str] | None
     """A command for `sh -c`, or an array of a program and its arguments."""
-    handler: Optional[str]
+    handler: str | None
     """Name of a function registered with the worker, at most 512 bytes. Cannot be combined with
     `command` or `container`.
     """
@@ -797,57 +798,57 @@ class NewJob(TypedDict, total=False):
     """Input of the handler, or standard input of the command. Encoded like a task's payload. A
     string, bytes or any JSON value.
     """
-    env: Optional[Mapping[str, str]]
+    env: Mapping[str, str] | None
     """The complete environment of the command. Nothing is inherited from the worker."""
-    working_dir: Optional[str]
-    user: Optional[str]
+    working_dir: str | None
+    user: str | None
     """User name or numeric ID to run the command as. Default: the worker's user."""
-    container: Optional[Container]
+    container: Container | None
     """A container for the worker to run."""
-    labels: Optional[Mapping[str, str]]
+    labels: Mapping[str, str] | None
     """Key-value pairs for filtering jobs."""
-    delay: Optional[Duration]
+    delay: Duration | None
     """Time from now until the job is due. Set at most one of `delay` and `due`. With neither,
     the job is due immediately.
     """
-    due: Optional[Instant]
+    due: Instant | None
     """Absolute due time."""
-    priority: Optional[int]
+    priority: int | None
     """From 0 to the queue's `priorities` minus 1. Higher priorities run first."""
-    resources: Optional[Resources]
+    resources: Resources | None
     """The resources that a worker must have free to run the job."""
-    retry: Optional[Retry]
+    retry: Retry | None
     """Default: the queue's retry policy. Without one, a handler is retried for at least 24
     hours, and a command or container gets three attempts.
     """
-    lease: Optional[Duration]
+    lease: Duration | None
     """How long a claim or heartbeat reserves the job, from 100 ms to one day. Default: the
     queue's `lease`.
     """
-    timeout: Optional[Duration]
+    timeout: Duration | None
     """Time limit for one attempt, at most one year. Default: no limit."""
-    idempotency_key: Optional[str]
+    idempotency_key: str | None
     """Repeating a request with the same idempotency key returns the original item. Default: a
     new random key for each call. Set your own to deduplicate across calls and processes.
     """
-    key: Optional[str]
+    key: str | None
     """The application's own name for the job, such as `order-17`, at most 256 bytes. At most one
     unfinished job of the client in the queue holds the key. In a queue with several
     partitions, a job that also has a `concurrency_key` must use the same value for both. HTTP
     paths accept `key:KEY` in place of an ID.
     """
-    concurrency_key: Optional[str]
+    concurrency_key: str | None
     """Groups jobs for fair queueing: different keys are served round-robin. The queue's
     `concurrency_per_key`, `rate_limit_per_key` and `ordered` apply to the jobs with the same
     key. The key may be at most 256 bytes long.
     """
-    content_type: Optional[str]
+    content_type: str | None
     """Media type of the payload, such as `application/json`."""
-    correlation_id: Optional[str]
+    correlation_id: str | None
     """ID passed to the worker and included in the job's log and result. Default: the
     `X-Correlation-Id` header, else the job ID.
     """
-    on_conflict: Optional[OnConflict]
+    on_conflict: OnConflict | None
     """What a create request does if an unfinished item already has its key. The default is to
     keep that item.
 
@@ -856,15 +857,15 @@ class NewJob(TypedDict, total=False):
     already started, it finishes, and a new item with a new ID follows it.
     - `reject`: Fails with `conflict`.
     """
-    expires_after: Optional[Duration]
+    expires_after: Duration | None
     """No attempt starts later than this after the job's first due time. The job then fails with
     the class `expired`. Default: the job never expires.
     """
-    dead_letters: Optional[str]
+    dead_letters: str | None
     """Where to send a copy of the job's dead letter. Empty sends none. Default: the queue's
     setting.
     """
-    failure_handler: Optional[str]
+    failure_handler: str | None
     """If the job finally fails or is cancelled, a job with this handler and the same payload is
     created in its queue. At most 512 bytes.
     """
@@ -886,35 +887,35 @@ class _NewJobStepRequired(TypedDict):
 class NewJobStep(_NewJobStepRequired, total=False):
     """A step to record."""
 
-    occurrence: Optional[int]
+    occurrence: int | None
     """How often the attempt has used this kind and name, including this step. Default: 1."""
     result: Any
     """Only for a run: its result, up to 64 KiB."""
-    elapsed: Optional[Duration]
+    elapsed: Duration | None
     """Only for a run: how long the function took."""
-    delay: Optional[Duration]
+    delay: Duration | None
     """The duration of a sleep, or the timeout of a wait. With `error`, it replaces the backoff.
     Set at most one of `delay` and `due`.
     """
-    due: Optional[Instant]
+    due: Instant | None
     """When a sleep ends or a wait times out."""
-    error: Optional[str]
+    error: str | None
     """Only for a run, instead of `result`: why the function has failed. The first 2 KiB are
     stored. If the step has attempts left, it is then pending, and the worker must fail the
     attempt.
     """
-    error_type: Optional[str]
+    error_type: str | None
     """Only with `error`: its type. The first 256 bytes are stored."""
-    retry: Optional[Retry]
+    retry: Retry | None
     """Only with `error`: the step's retry policy. Default: the job's. With one attempt, the
     failure is final.
     """
-    stays_pending: Optional[bool]
+    stays_pending: bool | None
     """Once the step was pending in a response to this lease, keep it so until the next attempt.
     Otherwise a copy of the request can end the step, and give it a `sequence`, without the
     worker seeing that.
     """
-    job: Optional[NewJob]
+    job: NewJob | None
     """Only for a call: the child job, which also gets its parent's labels. It cannot have `key`,
     `idempotency_key` or `dead_letters`.
     """
@@ -928,31 +929,31 @@ class _NewRunRequired(TypedDict):
 class NewRun(_NewRunRequired, total=False):
     """A run to create."""
 
-    version: Optional[int]
+    version: int | None
     """Workflow version. Omit it or pass 0 for the latest."""
     input: Any
     """Run input, up to 64 KiB. Default: `{}`."""
-    idempotency_key: Optional[str]
+    idempotency_key: str | None
     """Repeating a request with the same idempotency key returns the original item. Default: a
     new random key for each call. Set your own to deduplicate across calls and processes.
     """
-    name: Optional[str]
+    name: str | None
     """Name of the run, for display and filtering. It need not be unique."""
-    labels: Optional[Mapping[str, str]]
+    labels: Mapping[str, str] | None
     """Key-value pairs for filtering runs."""
-    delay: Optional[Duration]
+    delay: Duration | None
     """Time from now until the run is due. Set at most one of `delay` and `due`. With neither,
     the run is due immediately.
     """
-    due: Optional[Instant]
+    due: Instant | None
     """Absolute due time."""
-    key: Optional[str]
+    key: str | None
     """The application's own name for the run, such as `order-17`, at most 256 bytes. At most one
     unfinished run of the client and the workflow holds the key. If the run has a concurrency
     key, this key must equal it, or start with it in braces: `{customer-5}order-17`. HTTP
     paths accept `key:KEY` in place of an ID.
     """
-    on_conflict: Optional[OnConflict]
+    on_conflict: OnConflict | None
     """What a create request does if an unfinished item already has its key. The default is to
     keep that item.
 
@@ -968,15 +969,15 @@ class NewSchedule(TypedDict, total=False):
     at least one of `cron`, `every` and `at`.
     """
 
-    labels: Optional[Mapping[str, str]]
+    labels: Mapping[str, str] | None
     """Key-value pairs for filtering tasks."""
-    callback: Optional[Union[str, Callback]]
+    callback: str | Callback | None
     """Receiver to call at each due time."""
-    retry: Optional[Retry]
+    retry: Retry | None
     """Retry policy of each occurrence. The default depends on the kind of target."""
-    dead_letters: Optional[str]
+    dead_letters: str | None
     """URL that receives a copy of the dead letter if all attempts of an occurrence fail."""
-    expires_after: Optional[Duration]
+    expires_after: Duration | None
     """No attempt starts later than this after an occurrence's first due time. The occurrence
     then fails with the class `expired`. At most one year. Default: occurrences never expire.
     """
@@ -984,39 +985,39 @@ class NewSchedule(TypedDict, total=False):
     """With `callback`: the payload to deliver, encoded like a task's payload. A string, bytes or
     any JSON value.
     """
-    content_type: Optional[str]
+    content_type: str | None
     """With `callback`: content type of the payload."""
-    correlation_id: Optional[str]
+    correlation_id: str | None
     """With `callback`: correlation ID of your choice, sent to the receiver."""
-    job: Optional[JobTemplate]
+    job: JobTemplate | None
     """Job to submit at each due time."""
-    workflow: Optional[WorkflowTarget]
+    workflow: WorkflowTarget | None
     """Workflow to run at each due time."""
-    cron: Optional[str]
+    cron: str | None
     """Cron expression with five fields, or six with seconds first. Separate up to 15 expressions
     with `;`.
     """
-    every: Optional[Duration]
+    every: Duration | None
     """Fixed interval between due times."""
-    phase: Optional[Duration]
+    phase: Duration | None
     """Offset of the due times from the multiples of `every` since the Unix epoch. By default,
     intervals count from `start`, or else from the creation of the schedule.
     """
-    at: Optional[Sequence[Instant]]
+    at: Sequence[Instant] | None
     """Explicit due times, at most 1,000."""
-    zone: Optional[str]
+    zone: str | None
     """IANA time zone, such as `Europe/Berlin`. Default: the `CRON_TZ=` prefix of a cron
     expression, or UTC if there is none.
     """
-    except_schedules: Optional[Sequence[str]]
+    except_schedules: Sequence[str] | None
     """Excludes the due times of other schedules of the same client, by name. At most 4. Their
     due times are computed without applying their own exclusions or `count`.
     """
-    except_dates: Optional[Sequence[str]]
+    except_dates: Sequence[str] | None
     """Excludes the local dates in these date lists of the namespace, by name. At most 4. See
     `DateList`.
     """
-    dst_gap: Optional[DstGap]
+    dst_gap: DstGap | None
     """How to handle a fixed local time that a daylight saving change skips. The default is to
     shift it.
 
@@ -1024,32 +1025,32 @@ class NewSchedule(TypedDict, total=False):
     three hours.
     - `skip`: Skip the occurrence.
     """
-    dst_overlap: Optional[DstOverlap]
+    dst_overlap: DstOverlap | None
     """How to handle a fixed local time that a daylight saving change repeats. The default is the
     first instance.
 
     - `first`: The task is due only at the first of the two instances of that local time.
     - `both`: The task is due at both instances.
     """
-    spread: Optional[Duration]
+    spread: Duration | None
     """Delays each occurrence by a deterministic offset below this value, to spread load. At most
     one day.
     """
-    start: Optional[Instant]
+    start: Instant | None
     """No occurrence is due before this time."""
-    until: Optional[Instant]
+    until: Instant | None
     """No occurrence is due after this time."""
-    count: Optional[int]
+    count: int | None
     """The task ends after this many occurrences, including skipped ones. Default: no limit."""
-    missed: Optional[Missed]
+    missed: Missed | None
     """How to handle occurrences that could not start within `grace`."""
-    missed_max: Optional[int]
+    missed_max: int | None
     """If `missed` is `all`: how many of the latest missed occurrences to deliver. Default: 100."""
-    grace: Optional[Duration]
+    grace: Duration | None
     """How late an occurrence may start before it counts as missed. Default: the time until the
     next occurrence, up to one minute. The effective value is at least one second.
     """
-    overlap: Optional[Overlap]
+    overlap: Overlap | None
     """How to handle an occurrence that becomes due while the previous one is in flight or being
     retried. The default lets one occurrence wait.
 
@@ -1060,9 +1061,9 @@ class NewSchedule(TypedDict, total=False):
     - `allow`: Deliver the new occurrence concurrently.
     - `cancel_previous`: Cancel the previous occurrence and deliver the new one.
     """
-    buffer_max: Optional[int]
+    buffer_max: int | None
     """If `overlap` is `buffer_all`: the maximum number of waiting occurrences. Default: 100."""
-    except_cron: Optional[str]
+    except_cron: str | None
     """Cron expression for local times to exclude. Five fields exclude whole minutes. Separate up
     to 16 expressions with `;`.
     """
@@ -1076,52 +1077,52 @@ class NewTask(TypedDict, total=False):
     `content_type` is a JSON type, a string is also sent as JSON. A string, bytes or any JSON
     value.
     """
-    callback: Optional[Union[str, Callback]]
+    callback: str | Callback | None
     """Receiver of the task. Default: the client's callback."""
-    delay: Optional[Duration]
+    delay: Duration | None
     """Time from now until the task is first due. Default: due immediately."""
-    every: Optional[Duration]
+    every: Duration | None
     """Repeat at this interval. The first occurrence is one interval from now unless `delay` or
     `due` is set. For cron expressions and other timing rules, create a schedule.
     """
-    due: Optional[Instant]
+    due: Instant | None
     """Absolute due time, as an alternative to `delay`."""
-    idempotency_key: Optional[str]
+    idempotency_key: str | None
     """Repeating a request with the same idempotency key returns the original item. Default: a
     new random key for each call. Set your own to deduplicate across calls and processes.
     """
-    idempotency_ttl: Optional[Duration]
+    idempotency_ttl: Duration | None
     """How long the idempotency key is retained. Default: 24 hours."""
-    name: Optional[str]
+    name: str | None
     """Name for display and filtering. It need not be unique."""
-    labels: Optional[Mapping[str, str]]
+    labels: Mapping[str, str] | None
     """Key-value pairs for filtering tasks."""
-    retry: Optional[Retry]
+    retry: Retry | None
     """Retry policy. Default: the client's policy, else the server's, which retries a callback
     for 24 hours (less for a recurring task).
     """
-    dead_letters: Optional[str]
+    dead_letters: str | None
     """URL that receives a copy of the dead letter if all attempts fail."""
-    missed: Optional[Missed]
+    missed: Missed | None
     """How to handle occurrences that could not start on time. Default: `once`."""
-    missed_max: Optional[int]
+    missed_max: int | None
     """If `missed` is `all`: how many of the latest missed occurrences to deliver. Default: 100."""
-    count: Optional[int]
+    count: int | None
     """The task ends after this many occurrences, including missed ones. Default: no limit."""
-    until: Optional[Instant]
+    until: Instant | None
     """No occurrence is due after this time. Default: no limit."""
-    content_type: Optional[str]
+    content_type: str | None
     """Content type of the payload, sent to the receiver. Default: `text/plain; charset=utf-8`
     for a string, `application/json` for other values, and `application/octet-stream` for
     `payload_base64`.
     """
-    correlation_id: Optional[str]
+    correlation_id: str | None
     """Correlation ID of your choice, sent to the receiver."""
-    key: Optional[str]
+    key: str | None
     """Your own name for the task, such as `order-17`. At most one unfinished task of the client
     has the key. Paths accept `key:KEY` in place of an ID.
     """
-    on_conflict: Optional[OnConflict]
+    on_conflict: OnConflict | None
     """What a create request does if an unfinished item already has its key. The default is to
     keep that item.
 
@@ -1130,11 +1131,11 @@ class NewTask(TypedDict, total=False):
     already started, it finishes, and a new item with a new ID follows it.
     - `reject`: Fails with `conflict`.
     """
-    expires_after: Optional[Duration]
+    expires_after: Duration | None
     """No attempt starts later than this after an occurrence's first due time. The occurrence
     then fails with the class `expired`. At most one year. Default: occurrences never expire.
     """
-    overlap: Optional[Overlap]
+    overlap: Overlap | None
     """`buffer_one` (the default) or `allow`. The other values require a schedule."""
 
 
@@ -1253,7 +1254,7 @@ class RunFilter(TypedDict, total=False):
     """Matches runs with exactly this name."""
     name_prefix: str
     """Matches runs whose name starts with this text."""
-    label: Union[str, Sequence[str]]
+    label: str | Sequence[str]
     """Matches runs that have all of these labels. Each is `key=value` for an exact match, or
     `key=prefix*` for a prefix match.
     """
@@ -1294,37 +1295,37 @@ class StepFilter(TypedDict, total=False):
 class StepJob(TypedDict, total=False):
     """The job that a workflow step submits, apart from its handler, payload and timeout."""
 
-    queue: Optional[str]
+    queue: str | None
     """Default: `default`."""
-    command: Optional[Union[str, Sequence[str]]]
+    command: str | Sequence[str] | None
     """A command for `sh -c`, or an array of a program and its arguments."""
-    env: Optional[Mapping[str, str]]
+    env: Mapping[str, str] | None
     """The complete environment of the command. Nothing is inherited from the worker."""
-    working_dir: Optional[str]
-    user: Optional[str]
+    working_dir: str | None
+    user: str | None
     """User name or numeric ID to run the command as. Default: the worker's user."""
-    container: Optional[Container]
+    container: Container | None
     """A container for the worker to run."""
-    labels: Optional[Mapping[str, str]]
+    labels: Mapping[str, str] | None
     """Key-value pairs for filtering jobs."""
-    priority: Optional[int]
+    priority: int | None
     """From 0 to the queue's `priorities` minus 1. Higher priorities run first."""
-    resources: Optional[Resources]
+    resources: Resources | None
     """The resources that a worker must have free to run the job."""
-    lease: Optional[Duration]
+    lease: Duration | None
     """How long a claim or heartbeat reserves the job, from 100 ms to one day. Default: the
     queue's `lease`.
     """
-    concurrency_key: Optional[str]
+    concurrency_key: str | None
     """Groups jobs for fair queueing: different keys are served round-robin. The queue's
     `concurrency_per_key`, `rate_limit_per_key` and `ordered` apply to the jobs with the same
     key. The key may be at most 256 bytes long.
     """
-    failure_handler: Optional[str]
+    failure_handler: str | None
     """If the job finally fails or is cancelled, a job with this handler and the same payload is
     created in its queue. At most 512 bytes.
     """
-    expires_after: Optional[Duration]
+    expires_after: Duration | None
     """No attempt starts later than this after the job's first due time. The job then fails with
     the class `expired`. Default: the job never expires.
     """
@@ -1355,7 +1356,7 @@ class TaskFilter(TypedDict, total=False):
     """
     name_prefix: str
     """Matches tasks whose name starts with this text."""
-    label: Union[str, Sequence[str]]
+    label: str | Sequence[str]
     """Matches tasks that have all of these labels. Each is `key=value` for an exact match, or
     `key=prefix*` for a prefix match.
     """
@@ -1380,19 +1381,19 @@ class TaskFilter(TypedDict, total=False):
 class TaskUpdate(TypedDict, total=False):
     """Changes to a task. Omitted fields are unchanged."""
 
-    due: Optional[Instant]
+    due: Instant | None
     """New due time of the next occurrence. Later occurrences follow it at the task's interval."""
-    delay: Optional[Duration]
+    delay: Duration | None
     """New due time relative to now, as an alternative to `due`."""
-    callback: Optional[Union[str, Callback]]
+    callback: str | Callback | None
     """Replaces the whole callback, including its secret."""
-    retry: Optional[Retry]
+    retry: Retry | None
     """Retry policy."""
-    dead_letters: Optional[str]
+    dead_letters: str | None
     """URL that receives copies of dead letters. An empty string disables copies."""
     payload: Any
     """New payload, encoded as in a new task. A string, bytes or any JSON value."""
-    content_type: Optional[str]
+    content_type: str | None
     """Content type of the new payload."""
 
 
@@ -1492,52 +1493,52 @@ class WorkflowTarget(_WorkflowTargetRequired, total=False):
 class TaskOptions(TypedDict, total=False):
     """A task to create: its payload, due time and receiver."""
 
-    callback: Optional[Union[str, Callback]]
+    callback: str | Callback | None
     """Receiver of the task. Default: the client's callback."""
-    delay: Optional[Duration]
+    delay: Duration | None
     """Time from now until the task is first due. Default: due immediately."""
-    every: Optional[Duration]
+    every: Duration | None
     """Repeat at this interval. The first occurrence is one interval from now unless `delay` or
     `due` is set. For cron expressions and other timing rules, create a schedule.
     """
-    due: Optional[Instant]
+    due: Instant | None
     """Absolute due time, as an alternative to `delay`."""
-    idempotency_key: Optional[str]
+    idempotency_key: str | None
     """Repeating a request with the same idempotency key returns the original item. Default: a
     new random key for each call. Set your own to deduplicate across calls and processes.
     """
-    idempotency_ttl: Optional[Duration]
+    idempotency_ttl: Duration | None
     """How long the idempotency key is retained. Default: 24 hours."""
-    name: Optional[str]
+    name: str | None
     """Name for display and filtering. It need not be unique."""
-    labels: Optional[Mapping[str, str]]
+    labels: Mapping[str, str] | None
     """Key-value pairs for filtering tasks."""
-    retry: Optional[Retry]
+    retry: Retry | None
     """Retry policy. Default: the client's policy, else the server's, which retries a callback
     for 24 hours (less for a recurring task).
     """
-    dead_letters: Optional[str]
+    dead_letters: str | None
     """URL that receives a copy of the dead letter if all attempts fail."""
-    missed: Optional[Missed]
+    missed: Missed | None
     """How to handle occurrences that could not start on time. Default: `once`."""
-    missed_max: Optional[int]
+    missed_max: int | None
     """If `missed` is `all`: how many of the latest missed occurrences to deliver. Default: 100."""
-    count: Optional[int]
+    count: int | None
     """The task ends after this many occurrences, including missed ones. Default: no limit."""
-    until: Optional[Instant]
+    until: Instant | None
     """No occurrence is due after this time. Default: no limit."""
-    content_type: Optional[str]
+    content_type: str | None
     """Content type of the payload, sent to the receiver. Default: `text/plain; charset=utf-8`
     for a string, `application/json` for other values, and `application/octet-stream` for
     `payload_base64`.
     """
-    correlation_id: Optional[str]
+    correlation_id: str | None
     """Correlation ID of your choice, sent to the receiver."""
-    key: Optional[str]
+    key: str | None
     """Your own name for the task, such as `order-17`. At most one unfinished task of the client
     has the key. Paths accept `key:KEY` in place of an ID.
     """
-    on_conflict: Optional[OnConflict]
+    on_conflict: OnConflict | None
     """What a create request does if an unfinished item already has its key. The default is to
     keep that item.
 
@@ -1546,78 +1547,78 @@ class TaskOptions(TypedDict, total=False):
     already started, it finishes, and a new item with a new ID follows it.
     - `reject`: Fails with `conflict`.
     """
-    expires_after: Optional[Duration]
+    expires_after: Duration | None
     """No attempt starts later than this after an occurrence's first due time. The occurrence
     then fails with the class `expired`. At most one year. Default: occurrences never expire.
     """
-    overlap: Optional[Overlap]
+    overlap: Overlap | None
     """`buffer_one` (the default) or `allow`. The other values require a schedule."""
 
 
 class JobOptions(TypedDict, total=False):
     """A job to create: a command, a container, a handler call, or only a payload."""
 
-    queue: Optional[str]
+    queue: str | None
     """Queue name; the queue is created on first use. Default: `default`."""
-    name: Optional[str]
+    name: str | None
     """Name for display and filtering. It need not be unique."""
-    command: Optional[Union[str, Sequence[str]]]
+    command: str | Sequence[str] | None
     """A command for `sh -c`, or an array of a program and its arguments."""
-    handler: Optional[str]
+    handler: str | None
     """Name of a function registered with the worker, at most 512 bytes. Cannot be combined with
     `command` or `container`.
     """
-    env: Optional[Mapping[str, str]]
+    env: Mapping[str, str] | None
     """The complete environment of the command. Nothing is inherited from the worker."""
-    working_dir: Optional[str]
-    user: Optional[str]
+    working_dir: str | None
+    user: str | None
     """User name or numeric ID to run the command as. Default: the worker's user."""
-    container: Optional[Container]
+    container: Container | None
     """A container for the worker to run."""
-    labels: Optional[Mapping[str, str]]
+    labels: Mapping[str, str] | None
     """Key-value pairs for filtering jobs."""
-    delay: Optional[Duration]
+    delay: Duration | None
     """Time from now until the job is due. Set at most one of `delay` and `due`. With neither,
     the job is due immediately.
     """
-    due: Optional[Instant]
+    due: Instant | None
     """Absolute due time."""
-    priority: Optional[int]
+    priority: int | None
     """From 0 to the queue's `priorities` minus 1. Higher priorities run first."""
-    resources: Optional[Resources]
+    resources: Resources | None
     """The resources that a worker must have free to run the job."""
-    retry: Optional[Retry]
+    retry: Retry | None
     """Default: the queue's retry policy. Without one, a handler is retried for at least 24
     hours, and a command or container gets three attempts.
     """
-    lease: Optional[Duration]
+    lease: Duration | None
     """How long a claim or heartbeat reserves the job, from 100 ms to one day. Default: the
     queue's `lease`.
     """
-    timeout: Optional[Duration]
+    timeout: Duration | None
     """Time limit for one attempt, at most one year. Default: no limit."""
-    idempotency_key: Optional[str]
+    idempotency_key: str | None
     """Repeating a request with the same idempotency key returns the original item. Default: a
     new random key for each call. Set your own to deduplicate across calls and processes.
     """
-    key: Optional[str]
+    key: str | None
     """The application's own name for the job, such as `order-17`, at most 256 bytes. At most one
     unfinished job of the client in the queue holds the key. In a queue with several
     partitions, a job that also has a `concurrency_key` must use the same value for both. HTTP
     paths accept `key:KEY` in place of an ID.
     """
-    concurrency_key: Optional[str]
+    concurrency_key: str | None
     """Groups jobs for fair queueing: different keys are served round-robin. The queue's
     `concurrency_per_key`, `rate_limit_per_key` and `ordered` apply to the jobs with the same
     key. The key may be at most 256 bytes long.
     """
-    content_type: Optional[str]
+    content_type: str | None
     """Media type of the payload, such as `application/json`."""
-    correlation_id: Optional[str]
+    correlation_id: str | None
     """ID passed to the worker and included in the job's log and result. Default: the
     `X-Correlation-Id` header, else the job ID.
     """
-    on_conflict: Optional[OnConflict]
+    on_conflict: OnConflict | None
     """What a create request does if an unfinished item already has its key. The default is to
     keep that item.
 
@@ -1626,15 +1627,15 @@ class JobOptions(TypedDict, total=False):
     already started, it finishes, and a new item with a new ID follows it.
     - `reject`: Fails with `conflict`.
     """
-    expires_after: Optional[Duration]
+    expires_after: Duration | None
     """No attempt starts later than this after the job's first due time. The job then fails with
     the class `expired`. Default: the job never expires.
     """
-    dead_letters: Optional[str]
+    dead_letters: str | None
     """Where to send a copy of the job's dead letter. Empty sends none. Default: the queue's
     setting.
     """
-    failure_handler: Optional[str]
+    failure_handler: str | None
     """If the job finally fails or is cancelled, a job with this handler and the same payload is
     created in its queue. At most 512 bytes.
     """
@@ -1643,29 +1644,29 @@ class JobOptions(TypedDict, total=False):
 class RunOptions(TypedDict, total=False):
     """A run to create."""
 
-    version: Optional[int]
+    version: int | None
     """Workflow version. Omit it or pass 0 for the latest."""
-    idempotency_key: Optional[str]
+    idempotency_key: str | None
     """Repeating a request with the same idempotency key returns the original item. Default: a
     new random key for each call. Set your own to deduplicate across calls and processes.
     """
-    name: Optional[str]
+    name: str | None
     """Name of the run, for display and filtering. It need not be unique."""
-    labels: Optional[Mapping[str, str]]
+    labels: Mapping[str, str] | None
     """Key-value pairs for filtering runs."""
-    delay: Optional[Duration]
+    delay: Duration | None
     """Time from now until the run is due. Set at most one of `delay` and `due`. With neither,
     the run is due immediately.
     """
-    due: Optional[Instant]
+    due: Instant | None
     """Absolute due time."""
-    key: Optional[str]
+    key: str | None
     """The application's own name for the run, such as `order-17`, at most 256 bytes. At most one
     unfinished run of the client and the workflow holds the key. If the run has a concurrency
     key, this key must equal it, or start with it in braces: `{customer-5}order-17`. HTTP
     paths accept `key:KEY` in place of an ID.
     """
-    on_conflict: Optional[OnConflict]
+    on_conflict: OnConflict | None
     """What a create request does if an unfinished item already has its key. The default is to
     keep that item.
 
@@ -1681,15 +1682,15 @@ class ScheduleOptions(TypedDict, total=False):
     at least one of `cron`, `every` and `at`.
     """
 
-    labels: Optional[Mapping[str, str]]
+    labels: Mapping[str, str] | None
     """Key-value pairs for filtering tasks."""
-    callback: Optional[Union[str, Callback]]
+    callback: str | Callback | None
     """Receiver to call at each due time."""
-    retry: Optional[Retry]
+    retry: Retry | None
     """Retry policy of each occurrence. The default depends on the kind of target."""
-    dead_letters: Optional[str]
+    dead_letters: str | None
     """URL that receives a copy of the dead letter if all attempts of an occurrence fail."""
-    expires_after: Optional[Duration]
+    expires_after: Duration | None
     """No attempt starts later than this after an occurrence's first due time. The occurrence
     then fails with the class `expired`. At most one year. Default: occurrences never expire.
     """
@@ -1697,39 +1698,39 @@ class ScheduleOptions(TypedDict, total=False):
     """With `callback`: the payload to deliver, encoded like a task's payload. A string, bytes or
     any JSON value.
     """
-    content_type: Optional[str]
+    content_type: str | None
     """With `callback`: content type of the payload."""
-    correlation_id: Optional[str]
+    correlation_id: str | None
     """With `callback`: correlation ID of your choice, sent to the receiver."""
-    job: Optional[JobTemplate]
+    job: JobTemplate | None
     """Job to submit at each due time."""
-    workflow: Optional[WorkflowTarget]
+    workflow: WorkflowTarget | None
     """Workflow to run at each due time."""
-    cron: Optional[str]
+    cron: str | None
     """Cron expression with five fields, or six with seconds first. Separate up to 15 expressions
     with `;`.
     """
-    every: Optional[Duration]
+    every: Duration | None
     """Fixed interval between due times."""
-    phase: Optional[Duration]
+    phase: Duration | None
     """Offset of the due times from the multiples of `every` since the Unix epoch. By default,
     intervals count from `start`, or else from the creation of the schedule.
     """
-    at: Optional[Sequence[Instant]]
+    at: Sequence[Instant] | None
     """Explicit due times, at most 1,000."""
-    zone: Optional[str]
+    zone: str | None
     """IANA time zone, such as `Europe/Berlin`. Default: the `CRON_TZ=` prefix of a cron
     expression, or UTC if there is none.
     """
-    except_schedules: Optional[Sequence[str]]
+    except_schedules: Sequence[str] | None
     """Excludes the due times of other schedules of the same client, by name. At most 4. Their
     due times are computed without applying their own exclusions or `count`.
     """
-    except_dates: Optional[Sequence[str]]
+    except_dates: Sequence[str] | None
     """Excludes the local dates in these date lists of the namespace, by name. At most 4. See
     `DateList`.
     """
-    dst_gap: Optional[DstGap]
+    dst_gap: DstGap | None
     """How to handle a fixed local time that a daylight saving change skips. The default is to
     shift it.
 
@@ -1737,32 +1738,32 @@ class ScheduleOptions(TypedDict, total=False):
     three hours.
     - `skip`: Skip the occurrence.
     """
-    dst_overlap: Optional[DstOverlap]
+    dst_overlap: DstOverlap | None
     """How to handle a fixed local time that a daylight saving change repeats. The default is the
     first instance.
 
     - `first`: The task is due only at the first of the two instances of that local time.
     - `both`: The task is due at both instances.
     """
-    spread: Optional[Duration]
+    spread: Duration | None
     """Delays each occurrence by a deterministic offset below this value, to spread load. At most
     one day.
     """
-    start: Optional[Instant]
+    start: Instant | None
     """No occurrence is due before this time."""
-    until: Optional[Instant]
+    until: Instant | None
     """No occurrence is due after this time."""
-    count: Optional[int]
+    count: int | None
     """The task ends after this many occurrences, including skipped ones. Default: no limit."""
-    missed: Optional[Missed]
+    missed: Missed | None
     """How to handle occurrences that could not start within `grace`."""
-    missed_max: Optional[int]
+    missed_max: int | None
     """If `missed` is `all`: how many of the latest missed occurrences to deliver. Default: 100."""
-    grace: Optional[Duration]
+    grace: Duration | None
     """How late an occurrence may start before it counts as missed. Default: the time until the
     next occurrence, up to one minute. The effective value is at least one second.
     """
-    overlap: Optional[Overlap]
+    overlap: Overlap | None
     """How to handle an occurrence that becomes due while the previous one is in flight or being
     retried. The default lets one occurrence wait.
 
@@ -1773,9 +1774,9 @@ class ScheduleOptions(TypedDict, total=False):
     - `allow`: Deliver the new occurrence concurrently.
     - `cancel_previous`: Cancel the previous occurrence and deliver the new one.
     """
-    buffer_max: Optional[int]
+    buffer_max: int | None
     """If `overlap` is `buffer_all`: the maximum number of waiting occurrences. Default: 100."""
-    except_cron: Optional[str]
+    except_cron: str | None
     """Cron expression for local times to exclude. Five fields exclude whole minutes. Separate up
     to 16 expressions with `;`.
     """
@@ -1786,41 +1787,41 @@ class JobScheduleOptions(TypedDict, total=False):
     at least one of `cron`, `every` and `at`.
     """
 
-    labels: Optional[Mapping[str, str]]
+    labels: Mapping[str, str] | None
     """Key-value pairs for filtering tasks."""
-    retry: Optional[Retry]
+    retry: Retry | None
     """Retry policy of each occurrence. The default depends on the kind of target."""
-    dead_letters: Optional[str]
+    dead_letters: str | None
     """URL that receives a copy of the dead letter if all attempts of an occurrence fail."""
-    expires_after: Optional[Duration]
+    expires_after: Duration | None
     """No attempt starts later than this after an occurrence's first due time. The occurrence
     then fails with the class `expired`. At most one year. Default: occurrences never expire.
     """
-    cron: Optional[str]
+    cron: str | None
     """Cron expression with five fields, or six with seconds first. Separate up to 15 expressions
     with `;`.
     """
-    every: Optional[Duration]
+    every: Duration | None
     """Fixed interval between due times."""
-    phase: Optional[Duration]
+    phase: Duration | None
     """Offset of the due times from the multiples of `every` since the Unix epoch. By default,
     intervals count from `start`, or else from the creation of the schedule.
     """
-    at: Optional[Sequence[Instant]]
+    at: Sequence[Instant] | None
     """Explicit due times, at most 1,000."""
-    zone: Optional[str]
+    zone: str | None
     """IANA time zone, such as `Europe/Berlin`. Default: the `CRON_TZ=` prefix of a cron
     expression, or UTC if there is none.
     """
-    except_schedules: Optional[Sequence[str]]
+    except_schedules: Sequence[str] | None
     """Excludes the due times of other schedules of the same client, by name. At most 4. Their
     due times are computed without applying their own exclusions or `count`.
     """
-    except_dates: Optional[Sequence[str]]
+    except_dates: Sequence[str] | None
     """Excludes the local dates in these date lists of the namespace, by name. At most 4. See
     `DateList`.
     """
-    dst_gap: Optional[DstGap]
+    dst_gap: DstGap | None
     """How to handle a fixed local time that a daylight saving change skips. The default is to
     shift it.
 
@@ -1828,32 +1829,32 @@ class JobScheduleOptions(TypedDict, total=False):
     three hours.
     - `skip`: Skip the occurrence.
     """
-    dst_overlap: Optional[DstOverlap]
+    dst_overlap: DstOverlap | None
     """How to handle a fixed local time that a daylight saving change repeats. The default is the
     first instance.
 
     - `first`: The task is due only at the first of the two instances of that local time.
     - `both`: The task is due at both instances.
     """
-    spread: Optional[Duration]
+    spread: Duration | None
     """Delays each occurrence by a deterministic offset below this value, to spread load. At most
     one day.
     """
-    start: Optional[Instant]
+    start: Instant | None
     """No occurrence is due before this time."""
-    until: Optional[Instant]
+    until: Instant | None
     """No occurrence is due after this time."""
-    count: Optional[int]
+    count: int | None
     """The task ends after this many occurrences, including skipped ones. Default: no limit."""
-    missed: Optional[Missed]
+    missed: Missed | None
     """How to handle occurrences that could not start within `grace`."""
-    missed_max: Optional[int]
+    missed_max: int | None
     """If `missed` is `all`: how many of the latest missed occurrences to deliver. Default: 100."""
-    grace: Optional[Duration]
+    grace: Duration | None
     """How late an occurrence may start before it counts as missed. Default: the time until the
     next occurrence, up to one minute. The effective value is at least one second.
     """
-    overlap: Optional[Overlap]
+    overlap: Overlap | None
     """How to handle an occurrence that becomes due while the previous one is in flight or being
     retried. The default lets one occurrence wait.
 
@@ -1864,9 +1865,9 @@ class JobScheduleOptions(TypedDict, total=False):
     - `allow`: Deliver the new occurrence concurrently.
     - `cancel_previous`: Cancel the previous occurrence and deliver the new one.
     """
-    buffer_max: Optional[int]
+    buffer_max: int | None
     """If `overlap` is `buffer_all`: the maximum number of waiting occurrences. Default: 100."""
-    except_cron: Optional[str]
+    except_cron: str | None
     """Cron expression for local times to exclude. Five fields exclude whole minutes. Separate up
     to 16 expressions with `;`.
     """
@@ -1906,11 +1907,11 @@ class BulkChange:
     """When the change was started."""
     updated: datetime
     """When the change was last updated."""
-    error: Optional[str]
+    error: str | None
     """Why the change failed or is blocked. Unset otherwise."""
     rejected: int
     """Number of items not changed because of a quota or a conflict."""
-    expected: Optional[int]
+    expected: int | None
     """An estimate of what `found` will reach. Unset until the items are counted, which happens
     alongside the change, and in a dry run.
     """
@@ -1985,9 +1986,9 @@ class Created:
     """The result of creating a task or job. A quorum of nodes has it on disk."""
 
     id: str
-    state: Optional[State]
+    state: State | None
     """Absent if the request repeats one whose task is no longer retained."""
-    due: Optional[datetime]
+    due: datetime | None
     duplicate: bool
     """Whether this item already had the `key` or `idempotency_key`, so nothing was stored. That
     includes an item that this call created before the client retried a lost response.
@@ -2015,19 +2016,19 @@ class DeadLetter:
 
     payload: Any
     """A string, bytes or any JSON value."""
-    content_type: Optional[str]
-    correlation_id: Optional[str]
-    traceparent: Optional[str]
+    content_type: str | None
+    correlation_id: str | None
+    traceparent: str | None
     """W3C trace context of the request that created the task or job."""
     id: str
-    task: Optional[str]
+    task: str | None
     """ID of the task that the occurrence belongs to. Unset for a failed job."""
-    job: Optional[str]
+    job: str | None
     """ID of the failed job. Its queue is the `callback`. Unset for the dead letter of a task."""
-    handler: Optional[str]
+    handler: str | None
     """The failed job's handler, if it has one."""
     client: str
-    name: Optional[str]
+    name: str | None
     labels: dict[str, str]
     occurrence: int
     """Occurrence number, starting at 0."""
@@ -2036,24 +2037,24 @@ class DeadLetter:
     """When the occurrence was dead-lettered."""
     attempts: int
     """Number of attempts made."""
-    failure: Optional[Failure]
+    failure: Failure | None
     """Why the last attempt failed."""
-    callback: Optional[CallbackDetails]
+    callback: CallbackDetails | None
     """A stored callback, without its secret and header values. It has either `url` or
     `destination`.
     """
-    retry: Optional[Retry]
+    retry: Retry | None
     """Retry policy."""
-    destination: Optional[str]
+    destination: str | None
     """The task's or job's destination for a copy of the dead letter."""
-    copy: Optional[str]
+    copy: str | None
     """Status of the copy sent to `destination`: unset if there is no copy, `in progress`
     (followed by the last error, if any) until it is delivered, `delivered`, or the error if
     it was given up.
     """
-    key: Optional[str]
+    key: str | None
     """The key of the task or job, if it has one."""
-    job_template: Optional[JobTemplate]
+    job_template: JobTemplate | None
     """The job that the task could not submit, instead of a payload."""
 
     @classmethod
@@ -2104,9 +2105,9 @@ class Destination:
     `nats+tls`, `kafka+tls` and `amqps` use TLS. It must not contain credentials. A broker
     must be in the namespace's `callback_allow` or the server's `--callback-allow`.
     """
-    method: Optional[str]
+    method: str | None
     """HTTP only: the method for callbacks that set none. Default: `POST`."""
-    timeout: Optional[timedelta]
+    timeout: timedelta | None
     """The timeout for callbacks that set none. Default: the node's timeout."""
     rate_limit: int
     """Maximum number of attempts per `rate_period`, evenly spaced. 0, the default, means no
@@ -2131,7 +2132,7 @@ class Destination:
     """Brokers only: which of `username`, `password`, `token`, `nkey`, `tls.ca`, `tls.cert` and
     `tls.key` are stored.
     """
-    mechanism: Optional[str]
+    mechanism: str | None
     """Kafka with credentials only: `plain`, `scram-sha-256`, `scram-sha-512` or `oauthbearer`."""
 
     @classmethod
@@ -2190,27 +2191,27 @@ class Event:
     each type is reported as one summary event per second. This is the number of events that
     the summary stands for. A summary is about a client, and has no `task` or `worker`.
     """
-    task: Optional[str]
+    task: str | None
     """ID of the task, job or workflow run. In the events of a run, `name` is the workflow's
     name.
     """
-    client: Optional[str]
-    name: Optional[str]
+    client: str | None
+    name: str | None
     labels: dict[str, str]
-    attempt: Optional[int]
+    attempt: int | None
     """Attempt number, starting at 1. Unset if the event is not about an attempt."""
-    due: Optional[datetime]
-    failure: Optional[str]
+    due: datetime | None
+    failure: str | None
     """Why the attempt failed."""
-    shard: Optional[int]
+    shard: int | None
     """Shard whose leadership changed; absent for the system shard."""
-    about_node: Optional[int]
+    about_node: int | None
     """For `node_up` and `node_down`: the affected node."""
-    worker: Optional[str]
+    worker: str | None
     """For `worker_up` and `worker_dead`: the affected worker."""
-    correlation_id: Optional[str]
+    correlation_id: str | None
     """For job events: the job's correlation ID."""
-    occurrence: Optional[int]
+    occurrence: int | None
     """Occurrence number, starting at 0."""
 
     @classmethod
@@ -2264,13 +2265,13 @@ class EventRun:
     """The result for one subscribed workflow."""
 
     workflow: str
-    id: Optional[str]
+    id: str | None
     """Unset if the start was rejected, for example because the input is invalid for this
     workflow.
     """
     duplicate: bool
     """The idempotency key was already used, and `id` refers to the existing run."""
-    error: Optional[str]
+    error: str | None
     """Why the start was rejected."""
 
     @classmethod
@@ -2317,11 +2318,11 @@ class Failure:
     """
     error: str
     """Human-readable error message."""
-    at: Optional[datetime]
+    at: datetime | None
     """When the attempt ended."""
-    http_status: Optional[int]
+    http_status: int | None
     """The status code, if an HTTP receiver responded with an error."""
-    response_body: Optional[str]
+    response_body: str | None
     """The first 1,024 bytes of that response's body. Invalid UTF-8 is replaced."""
 
     @classmethod
@@ -2344,8 +2345,8 @@ class Job:
 
     payload: Any
     """A string, bytes or any JSON value."""
-    content_type: Optional[str]
-    traceparent: Optional[str]
+    content_type: str | None
+    traceparent: str | None
     """W3C trace context of the request that created the task or job."""
     id: str
     queue: str
@@ -2363,27 +2364,27 @@ class Job:
     """
     cancelling: bool
     """The job was cancelled while running, and its worker has not stopped yet."""
-    name: Optional[str]
+    name: str | None
     labels: dict[str, str]
-    command: Optional[Union[str, list[str]]]
+    command: str | list[str] | None
     """A command for `sh -c`, or an array of a program and its arguments."""
-    handler: Optional[str]
+    handler: str | None
     """Name of the function that the worker calls, if the job has one."""
     env: dict[str, str]
     """The complete environment of the command. Nothing is inherited from the worker."""
-    working_dir: Optional[str]
-    user: Optional[str]
+    working_dir: str | None
+    user: str | None
     """User name or numeric ID to run the command as. Default: the worker's user."""
-    container: Optional[Container]
+    container: Container | None
     """A container for the worker to run."""
     priority: int
-    resources: Optional[Resources]
+    resources: Resources | None
     """The resources that a job needs or a worker offers. A job fits a worker that has at least
     the required CPU and memory, and all of the required labels.
     """
     created: datetime
-    due: Optional[datetime]
-    ended: Optional[datetime]
+    due: datetime | None
+    ended: datetime | None
     """Unset until the job has finished."""
     attempt: int
     """Number of the upcoming, current or final attempt, starting at 1. It does not increase if a
@@ -2394,43 +2395,43 @@ class Job:
     """How long a claim or heartbeat reserves the job. While the job runs, this is the duration
     of its current lease, which is shorter if the worker's `heartbeat_interval` limits it.
     """
-    timeout: Optional[timedelta]
-    idempotency_key: Optional[str]
-    key: Optional[str]
-    concurrency_key: Optional[str]
-    task: Optional[str]
+    timeout: timedelta | None
+    idempotency_key: str | None
+    key: str | None
+    concurrency_key: str | None
+    task: str | None
     """The task that submitted the job, if any."""
     may_control: bool
     """Whether the caller has permission to cancel or retry the job, regardless of its state.
     Always false in a `Lease`.
     """
-    run: Optional[str]
+    run: str | None
     """The workflow run whose step submitted the job, if any. Retry the run instead of the job."""
-    waiting_on: Optional[WaitingOn]
+    waiting_on: WaitingOn | None
     """Why the job is not running. Absent if it is running or has finished."""
-    expires_at: Optional[datetime]
+    expires_at: datetime | None
     """No attempt starts after this time. Unset if the job does not expire."""
-    failure: Optional[Failure]
+    failure: Failure | None
     """Why the job failed. Absent in any other state."""
-    dead_letter: Optional[str]
+    dead_letter: str | None
     """The failed job's dead letter. Unset if its workflow run holds the failure instead."""
-    cancelled_by: Optional[str]
+    cancelled_by: str | None
     """The client that cancelled the job."""
-    scheduled_for: Optional[datetime]
+    scheduled_for: datetime | None
     """If a schedule submitted the job, or started its run: the due time of that occurrence."""
-    dead_letters: Optional[str]
+    dead_letters: str | None
     """Where a copy of the job's dead letter goes, without credentials. Absent in lists and
     leases.
     """
     step_count: int
     """Number of the job's steps, including signals that it has not waited for yet."""
-    parent: Optional[str]
+    parent: str | None
     """ID of the job that has called this one, if any. Retry that job instead of this one."""
-    children: Optional[ChildCounts]
+    children: ChildCounts | None
     """Absent if the job has made no call."""
-    failure_handler: Optional[str]
+    failure_handler: str | None
     """The handler that runs if the job finally fails or is cancelled."""
-    failure_of: Optional[FailedJob]
+    failure_of: FailedJob | None
     """Present if this job runs the `failure_handler` of another."""
     claim: int
     """How often workers have claimed the job. Unlike `attempt`, it also grows after a release."""
@@ -2440,7 +2441,7 @@ class Job:
     """Most recent progress reported by a heartbeat of any attempt. A string, bytes or any JSON
     value.
     """
-    last_attempt: Optional[JobAttempt]
+    last_attempt: JobAttempt | None
     """Absent until a worker claims the job, and in a lease. Lists omit its `result`, `stack` and
     `log_tail`.
     """
@@ -2532,11 +2533,11 @@ class JobAttempt:
 
     result: Any
     """A string, bytes or any JSON value."""
-    exit_code: Optional[int]
-    error: Optional[str]
-    stack: Optional[str]
+    exit_code: int | None
+    error: str | None
+    stack: str | None
     """Stack trace of the failure, as reported by the worker."""
-    log_tail: Optional[str]
+    log_tail: str | None
     """The last 4 KiB of the log, as reported by the worker."""
     attempt: int
     """Attempt number, starting at 1. If the worker releases the job, the next claim has the same
@@ -2562,9 +2563,9 @@ class JobAttempt:
     that claimed the job can use it.
     """
     started: datetime
-    lease_until: Optional[datetime]
+    lease_until: datetime | None
     """The replicated expiry time of the lease, by the shard's clock."""
-    ended: Optional[datetime]
+    ended: datetime | None
 
     @classmethod
     def of(cls, wire: Mapping[str, Any]) -> JobAttempt:
@@ -2614,21 +2615,21 @@ class JobStep:
     - `timed_out`: No signal arrived before the timeout.
     """
     started: datetime
-    ended: Optional[datetime]
+    ended: datetime | None
     """Unset while the step is pending."""
-    until: Optional[datetime]
+    until: datetime | None
     """When a sleep ends, a wait times out, or a function that has failed is due again."""
-    error: Optional[str]
+    error: str | None
     """Why the function or the child job has failed. If a pending step has an error, the worker
     must execute its function or record its `job` again.
     """
-    child: Optional[str]
+    child: str | None
     """ID of the child job, once it has been created."""
-    error_type: Optional[str]
+    error_type: str | None
     """The type of the function's error, in the worker's language."""
     failures: int
     """How often the function has failed."""
-    previously_failed: Optional[datetime]
+    previously_failed: datetime | None
     """When the step had failed, if a retry of the job has reopened it."""
     in_backoff: bool
     """Set if the function has failed, and the job's latest attempt started during its backoff.
@@ -2686,16 +2687,16 @@ class Occurrence:
     `reason`.
     - `merged`: Merged into the next occurrence.
     """
-    due: Optional[datetime]
-    dispatched: Optional[datetime]
+    due: datetime | None
+    dispatched: datetime | None
     """When the last attempt was dispatched. Unset if none was, or if the task was cancelled."""
-    ended: Optional[datetime]
+    ended: datetime | None
     attempts: int
-    failure: Optional[Failure]
+    failure: Failure | None
     """The reason that an attempt failed."""
     count: int
     """Number of consecutive occurrences that this entry covers, starting at `occurrence`."""
-    reason: Optional[OccurrenceReason]
+    reason: OccurrenceReason | None
     """Why occurrences were skipped, merged or cancelled.
 
     - `missed`: They could not start within the grace period.
@@ -2704,17 +2705,17 @@ class Occurrence:
     - `over_cap`: More occurrences were waiting than `missed_max` or `buffer_max` allows.
     - `superseded`: A later occurrence replaced this one under `cancel_previous`.
     """
-    spread: Optional[timedelta]
+    spread: timedelta | None
     """With a timetable: how long the timetable's `spread` delayed this occurrence. `due` does
     not include this delay.
     """
-    fired: Optional[datetime]
+    fired: datetime | None
     """When the first attempt was dispatched. Unset if none was, or if the time is unknown."""
-    last_due: Optional[datetime]
+    last_due: datetime | None
     """Due time of the last occurrence that this entry covers. Unset if it covers only one, or if
     the time is unknown.
     """
-    task: Optional[str]
+    task: str | None
     """Set if the occurrence belongs to an earlier definition of the schedule: the ID of that
     definition's task. Each definition numbers its occurrences from 0.
     """
@@ -2749,10 +2750,10 @@ class Occurrence:
 class Paused:
     """Result of pausing or resuming a task."""
 
-    due: Optional[datetime]
+    due: datetime | None
     """Next due time; absent while paused."""
     paused: bool
-    attempt_in_flight: Optional[int]
+    attempt_in_flight: int | None
     """Number of an attempt that may be in flight despite the pause, starting at 1."""
 
     @classmethod
@@ -2775,11 +2776,11 @@ class Preview:
     """Details of each due time and each excluded time, even while the task is paused. There are
     at most as many excluded times as the requested number of due times.
     """
-    explanation: Optional[str]
+    explanation: str | None
     """Human-readable description of the timetable."""
-    zone: Optional[str]
+    zone: str | None
     """The timetable's time zone."""
-    zones_version: Optional[str]
+    zones_version: str | None
     """Version of the time zone data that was used."""
     times: list[datetime]
     """The due times in ascending order, before any spread is added. Empty while the task is
@@ -2809,11 +2810,11 @@ class PreviewedTime:
     due: datetime
     local: str
     """The time in the timetable's zone, in RFC 3339 format."""
-    viewer_local: Optional[str]
+    viewer_local: str | None
     """The time in `viewer_zone`, in RFC 3339 format. Unset if no such zone was requested."""
     abbreviation: str
     """Time zone abbreviation, such as `CEST`."""
-    dst: Optional[DstEffect]
+    dst: DstEffect | None
     """How a daylight saving change affects this time.
 
     - `shifted`: The local time was skipped, so the occurrence moved to the end of the gap.
@@ -2821,11 +2822,11 @@ class PreviewedTime:
     - `second`: The second instance of a repeated local time.
     - `offset_changed`: The UTC offset differs from that of the previous time in the preview.
     """
-    excluded_by: Optional[str]
+    excluded_by: str | None
     """The rule that excludes this time: `cron:`, `schedule:` or `dates:`, followed by the
     expression or name. Unset if the time is not excluded.
     """
-    spread: Optional[timedelta]
+    spread: timedelta | None
     """The delay after `due` that the spread adds to this occurrence."""
 
     @classmethod
@@ -2855,7 +2856,7 @@ class Queue:
     """
     counts: QueueCounts
     """The number of jobs in each state. Finished jobs count only while they are retained."""
-    oldest: Optional[datetime]
+    oldest: datetime | None
     """When the job that has waited longest became due. Absent if no pending job is due. Comes
     from a sample if the jobs have many different concurrency keys or handlers.
     """
@@ -2924,9 +2925,9 @@ class QueueKey:
     pending: int
     """Number of jobs that are scheduled, queued or retrying."""
     running: int
-    overrides: Optional[KeyOverrides]
+    overrides: KeyOverrides | None
     """Absent if the key follows the queue's settings."""
-    waiting_on: Optional[WaitingOn]
+    waiting_on: WaitingOn | None
     """Why no further job with this key can start now. Absent if one can."""
 
     @classmethod
@@ -2951,12 +2952,12 @@ class QueueKey:
 class Replayed:
     """The task or job that replaced a dead letter."""
 
-    task: Optional[str]
+    task: str | None
     """ID of the task that delivers the occurrence again. A one-time task keeps its ID, unless
     another task now holds its key. Deliveries always carry the original task ID and
     occurrence number.
     """
-    job: Optional[str]
+    job: str | None
     """Instead of `task`: the ID of the failed job, which is queued again."""
 
     @classmethod
@@ -3019,22 +3020,22 @@ class Run:
     - `scheduled`: Not due yet.
     - `waiting`: Every active step is waiting for a signal, a step token or an approval.
     """
-    reason: Optional[str]
+    reason: str | None
     """Why the run failed or was cancelled. Already set while `finally` is running."""
     client: str
     """The client that started the run, and whose quota it uses."""
-    name: Optional[str]
+    name: str | None
     labels: dict[str, str]
-    key: Optional[str]
+    key: str | None
     created: datetime
     due: datetime
-    started: Optional[datetime]
-    ended: Optional[datetime]
+    started: datetime | None
+    ended: datetime | None
     input: Any
     """The run's input as JSON. Unset in lists."""
     output: Any
     """The run's output as JSON. Unset in lists."""
-    concurrency_key: Optional[str]
+    concurrency_key: str | None
     started_by: str
     """What started the run: `request`, `event:NAME`, `task:ID` (a task or schedule) or `run:ID`
     (the parent run).
@@ -3051,11 +3052,11 @@ class Run:
     """
     waiting_for: list[WaitingStep]
     """The first 16 steps that are waiting for a signal, a step token or an approval."""
-    waiting_on: Optional[WaitingOn]
+    waiting_on: WaitingOn | None
     """Why the run is scheduled, queued or paused. Absent in any other state."""
-    cancelled_by: Optional[str]
+    cancelled_by: str | None
     """The client that cancelled the run."""
-    scheduled_for: Optional[datetime]
+    scheduled_for: datetime | None
     """The due time of the task or schedule occurrence that started the run or its ancestor. 0 if
     there is none.
     """
@@ -3148,7 +3149,7 @@ class RunCreated:
     id: str
     state: RunState
     """The run's current state."""
-    due: Optional[datetime]
+    due: datetime | None
     version: int
     """The workflow version that the run uses."""
     duplicate: bool
@@ -3176,12 +3177,12 @@ class RunHistoryEntry:
     """One state change or action."""
 
     at: datetime
-    step: Optional[str]
+    step: str | None
     """The affected step. Unset if the entry is about the run itself."""
     what: str
     """The new state in lower case, or an action such as `resumed`, `retried` or `signalled`."""
-    reason: Optional[str]
-    client: Optional[str]
+    reason: str | None
+    client: str | None
     """The client that performed the action, if any."""
 
     @classmethod
@@ -3208,7 +3209,7 @@ class RunStep:
     """As in `WorkflowNode`."""
     after: list[str]
     """IDs of the steps that this step depends on."""
-    parent: Optional[str]
+    parent: str | None
     """For a child step: the step that fanned out."""
     state: StepState
     """The lifecycle state of a step.
@@ -3221,23 +3222,23 @@ class RunStep:
     - `waiting`: Waiting for a signal, a step token or an approval. `StepCounts` counts it as
     running.
     """
-    reason: Optional[str]
+    reason: str | None
     """Why the step ended in its state, or what it is waiting for. For a pending approval, the
     prompt.
     """
-    started: Optional[datetime]
-    ended: Optional[datetime]
+    started: datetime | None
+    ended: datetime | None
     attempts: int
     """Number of attempts. While the step is running, this includes the current or upcoming one."""
     output: Any
     """Present only with `outputs=true`."""
-    task: Optional[str]
+    task: str | None
     """The internal task that executes the step. To list the step's jobs, filter the jobs by this
     task.
     """
-    job: Optional[str]
+    job: str | None
     """The job that the step submitted, if any."""
-    child_run: Optional[str]
+    child_run: str | None
     """The child run that the step started, if any."""
     children: int
     """Number of child steps."""
@@ -3245,15 +3246,15 @@ class RunStep:
     """This is the workflow's `finally` step."""
     may_decide: bool
     """Whether the step is a pending approval that the caller may approve or reject."""
-    compensates: Optional[str]
+    compensates: str | None
     """If this step is a compensation: the ID of the step that it undoes."""
-    waiting_on: Optional[WaitingOn]
+    waiting_on: WaitingOn | None
     """Why the step is not executing. Absent if its callback or job is executing, or if it has
     finished. During a backoff, it includes the time of the next attempt.
     """
-    attempts_max: Optional[int]
+    attempts_max: int | None
     """The limit on attempts of a running callback, job or child run."""
-    last_error: Optional[str]
+    last_error: str | None
     """The error of a running step's latest failed attempt."""
 
     @classmethod
@@ -3295,9 +3296,9 @@ class Schedule:
 
     payload: Any
     """A string, bytes or any JSON value."""
-    content_type: Optional[str]
-    correlation_id: Optional[str]
-    traceparent: Optional[str]
+    content_type: str | None
+    correlation_id: str | None
+    traceparent: str | None
     """W3C trace context of the request that created the task or job."""
     name: str
     id: str
@@ -3312,17 +3313,17 @@ class Schedule:
     """
     labels: dict[str, str]
     created: datetime
-    due: Optional[datetime]
+    due: datetime | None
     """Next due time; absent while paused."""
-    ended: Optional[datetime]
+    ended: datetime | None
     """When the task succeeded, failed or was cancelled. Unset until then."""
-    job: Optional[JobTemplate]
+    job: JobTemplate | None
     """The job that a schedule submits at each due time. The fields work as in a new job. The job
     gets the schedule's labels and retry policy, and the schedule gets the job's labels.
     """
-    workflow: Optional[WorkflowTarget]
+    workflow: WorkflowTarget | None
     """The workflow that a schedule runs."""
-    callback: Optional[CallbackDetails]
+    callback: CallbackDetails | None
     """A stored callback, without its secret and header values. It has either `url` or
     `destination`.
     """
@@ -3330,22 +3331,22 @@ class Schedule:
     """Number of the current occurrence, starting at 0."""
     attempt: int
     """Number of the attempt that is in flight or comes next, starting at 1."""
-    retry: Optional[Retry]
+    retry: Retry | None
     """Retry policy."""
-    dead_letters: Optional[str]
-    last_failure: Optional[Failure]
+    dead_letters: str | None
+    last_failure: Failure | None
     """Why the last attempt failed, if the task is being retried or has failed."""
-    pause_note: Optional[str]
+    pause_note: str | None
     """The reason given when the task was paused."""
-    expires_after: Optional[timedelta]
+    expires_after: timedelta | None
     """How long after its first due time an occurrence expires. Unset if occurrences never
     expire.
     """
-    waiting_on: Optional[WaitingOn]
+    waiting_on: WaitingOn | None
     """What the task waits for. Absent while an attempt is in flight, and once the task has
     finished.
     """
-    cancelled_by: Optional[str]
+    cancelled_by: str | None
     """The client that cancelled the task, or that ended it by replacing it."""
     timetable: Timetable
     """Can be passed on to store or preview a schedule."""
@@ -3403,7 +3404,7 @@ class ScheduleStored:
 
     id: str
     """ID of the task that now holds the schedule's name."""
-    due: Optional[datetime]
+    due: datetime | None
     """Next due time; absent while paused."""
     change: ScheduleChange
     """Effect of the request on the schedule."""
@@ -3481,7 +3482,7 @@ class StoredWorkflow:
     description: str
     client: str
     """The client that stored this version."""
-    created: Optional[datetime]
+    created: datetime | None
     step_count: int
     """Number of steps, including `finally` but excluding child steps."""
     events: list[str]
@@ -3520,9 +3521,9 @@ class Task:
 
     payload: Any
     """A string, bytes or any JSON value."""
-    content_type: Optional[str]
-    correlation_id: Optional[str]
-    traceparent: Optional[str]
+    content_type: str | None
+    correlation_id: str | None
+    traceparent: str | None
     """W3C trace context of the request that created the task or job."""
     id: str
     client: str
@@ -3533,21 +3534,21 @@ class Task:
     """Increases each time a client changes the task. 0 once the task has finished. Over HTTP, it
     is also returned in the `ETag` header.
     """
-    name: Optional[str]
+    name: str | None
     schedule: bool
     """The task is a schedule, whose `name` is unique for its client."""
     labels: dict[str, str]
-    key: Optional[str]
+    key: str | None
     created: datetime
-    due: Optional[datetime]
+    due: datetime | None
     """Next due time; absent while paused."""
-    ended: Optional[datetime]
+    ended: datetime | None
     """When the task succeeded, failed or was cancelled. Unset until then."""
     first_due: datetime
     """Due time of the first occurrence. Equals `due` once the task has finished."""
-    every: Optional[timedelta]
+    every: timedelta | None
     """Interval of a recurring task."""
-    missed: Optional[Missed]
+    missed: Missed | None
     """How to handle missed occurrences: those that could not start on time because the node was
     down or the previous occurrence was still in flight.
 
@@ -3555,9 +3556,9 @@ class Task:
     - `skip`: Skip them.
     - `all`: Deliver the latest `missed_max` of them, one at a time.
     """
-    missed_max: Optional[int]
+    missed_max: int | None
     """If `missed` is `all`: how many of the latest missed occurrences to deliver. Default: 100."""
-    overlap: Optional[Overlap]
+    overlap: Overlap | None
     """How to handle an occurrence that becomes due while the previous one is in flight or being
     retried. The default lets one occurrence wait.
 
@@ -3568,38 +3569,38 @@ class Task:
     - `allow`: Deliver the new occurrence concurrently.
     - `cancel_previous`: Cancel the previous occurrence and deliver the new one.
     """
-    count: Optional[int]
+    count: int | None
     """The task ends after this many occurrences, including missed ones. Default: no limit."""
-    until: Optional[datetime]
+    until: datetime | None
     """No occurrence is due after this time. Default: no limit."""
-    timetable: Optional[Timetable]
+    timetable: Timetable | None
     """The timing rules of a schedule, as it was created."""
     occurrence: int
     """Number of the current occurrence, starting at 0."""
     attempt: int
     """Number of the attempt that is in flight or comes next, starting at 1."""
-    callback: Optional[CallbackDetails]
+    callback: CallbackDetails | None
     """A stored callback, without its secret and header values. It has either `url` or
     `destination`.
     """
-    retry: Optional[Retry]
+    retry: Retry | None
     """Retry policy."""
-    dead_letters: Optional[str]
-    last_failure: Optional[Failure]
+    dead_letters: str | None
+    last_failure: Failure | None
     """Why the last attempt failed, if the task is being retried or has failed."""
-    pause_note: Optional[str]
+    pause_note: str | None
     """The reason given when the task was paused."""
-    expires_after: Optional[timedelta]
+    expires_after: timedelta | None
     """How long after its first due time an occurrence expires. Unset if occurrences never
     expire.
     """
-    waiting_on: Optional[WaitingOn]
+    waiting_on: WaitingOn | None
     """What the task waits for. Absent while an attempt is in flight, and once the task has
     finished.
     """
-    cancelled_by: Optional[str]
+    cancelled_by: str | None
     """The client that cancelled the task, or that ended it by replacing it."""
-    job: Optional[JobTemplate]
+    job: JobTemplate | None
     """The job that the task submits, instead of a payload."""
 
     @classmethod
@@ -3667,17 +3668,17 @@ class TaskAttempt:
     """`running`, `succeeded`, `failed`, or `cancelled` if the task was cancelled during the
     attempt.
     """
-    started: Optional[datetime]
+    started: datetime | None
     """Unset if unknown."""
-    ended: Optional[datetime]
+    ended: datetime | None
     """Unset while the attempt is running."""
-    error: Optional[str]
+    error: str | None
     """Human-readable error message."""
-    http_status: Optional[int]
+    http_status: int | None
     """The status code, if an HTTP receiver responded with an error."""
-    response_body: Optional[str]
+    response_body: str | None
     """The first 1,024 bytes of that response's body. Invalid UTF-8 is replaced."""
-    kind: Optional[str]
+    kind: str | None
     """Failure class, such as `refused`, `timeout` or `bad_status`."""
 
     @classmethod
@@ -3727,7 +3728,7 @@ class Updated:
 
     version: int
     """The task's new version."""
-    due: Optional[datetime]
+    due: datetime | None
     """Next due time; absent while paused."""
 
     @classmethod
@@ -3760,11 +3761,11 @@ class WaitingOn:
     - `signal`: It waits for a signal, a token or an approval.
     - `child`: It waits for a job, run or child step that it has started.
     """
-    until: Optional[datetime]
+    until: datetime | None
     """When the wait ends. Unset if that is not known."""
-    message: Optional[str]
+    message: str | None
     """The details, for a person to read. The wording may change."""
-    subject: Optional[str]
+    subject: str | None
     """What holds the item back, if that is another object: `queue:NAME`, `key:CONCURRENCY_KEY`,
     `destination:NAME`, `signal:NAME`, `job:ID` or `run:ID`.
     """
@@ -3822,7 +3823,7 @@ class WorkflowNode:
     """The step creates child steps."""
     finally_: bool
     """This is the workflow's `finally` step."""
-    compensates: Optional[str]
+    compensates: str | None
     """If this step is a compensation: the ID of the step that it undoes."""
     after: list[str]
     """IDs of the steps that this step depends on."""

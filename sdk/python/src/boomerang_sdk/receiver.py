@@ -5,8 +5,9 @@ from __future__ import annotations
 import inspect
 import logging
 import time
+from collections.abc import Callable, Iterable, Sequence
 from http.client import responses
-from typing import Any, Callable, Iterable, NamedTuple, Optional, Protocol, Sequence, Union
+from typing import Any, NamedTuple, Protocol
 
 from ._times import Duration, to_seconds
 from ._tracing import continue_trace
@@ -50,8 +51,8 @@ class Receiver:
         self,
         handler: Callable[[Delivery], object],
         *,
-        secrets: Union[str, Sequence[str]],
-        store: Optional[Store] = None,
+        secrets: str | Sequence[str],
+        store: Store | None = None,
         tolerance: Duration = "5m",
     ) -> None:
         self._handler = handler

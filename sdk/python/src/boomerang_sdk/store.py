@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import threading
 from collections import OrderedDict
-from typing import Awaitable, Literal, Protocol, Union
+from collections.abc import Awaitable
+from typing import Literal, Protocol
 
 from .delivery import Delivery, Fence
 
@@ -26,9 +27,9 @@ class Store(Protocol):
     calls, for example by expiring claims that are older than the longest handler run.
     """
 
-    def claim(self, delivery: Delivery) -> Union[Claim, Awaitable[Claim]]: ...
+    def claim(self, delivery: Delivery) -> Claim | Awaitable[Claim]: ...
 
-    def done(self, delivery: Delivery, succeeded: bool) -> Union[None, Awaitable[None]]:
+    def done(self, delivery: Delivery, succeeded: bool) -> Awaitable[None] | None:
         """Releases the claim. If the handler failed, a later delivery can claim the key again."""
 
 

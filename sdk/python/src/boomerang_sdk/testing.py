@@ -12,20 +12,18 @@ import tempfile
 import threading
 import warnings
 import weakref
+from collections.abc import AsyncIterator, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager, contextmanager, suppress
 from datetime import datetime
 from importlib import metadata
-from typing import IO, TYPE_CHECKING, AsyncIterator, Iterator, Optional, Sequence
+from typing import IO, Unpack
 
 from ._app import App
 from ._client import Boomerang
 from ._client_async import AsyncBoomerang
 from ._framework import WorkerOptions
 from ._times import Duration, Instant, timestamp_to_wire, to_seconds
-
-if TYPE_CHECKING:
-    from typing_extensions import Unpack
 
 # A worker's shutdown waits for its current poll.
 _WORKER_OPTIONS: WorkerOptions = {"poll_wait": "100ms", "load_max": 100}
@@ -53,7 +51,7 @@ class DevNode:
     def __init__(
         self,
         *,
-        start: Optional[Instant] = None,
+        start: Instant | None = None,
         replay: bool = True,
         args: Sequence[str] = (),
         timeout: Duration = "30s",
@@ -215,7 +213,7 @@ class DevNode:
             timer.cancel()
         try:
             return f"http://{json.loads(line)['http']}"
-        except (ValueError, LookupError, TypeError):
+        except ValueError, LookupError, TypeError:
             if timed_out.is_set():
                 cause = f"it was not ready after {seconds:g} s"
             else:
@@ -243,7 +241,7 @@ def _find_server(timeout: float) -> str:
     return binary
 
 
-def _packaged_server() -> Optional[str]:
+def _packaged_server() -> str | None:
     """Finds the program even if its virtual environment is not activated."""
     with suppress(metadata.PackageNotFoundError):
         for file in metadata.files("boomerang-server") or []:
@@ -252,13 +250,13 @@ def _packaged_server() -> Optional[str]:
     return None
 
 
-def _version_mismatch(binary: str, timeout: float) -> Optional[str]:
+def _version_mismatch(binary: str, timeout: float) -> str | None:
     try:
         expected = metadata.version("boomerang-sdk")
         printed = subprocess.run(
             [binary, "--version"], capture_output=True, text=True, timeout=timeout
         ).stdout
-    except (metadata.PackageNotFoundError, OSError, subprocess.TimeoutExpired):
+    except metadata.PackageNotFoundError, OSError, subprocess.TimeoutExpired:
         # A source tree has no version, and starting a broken server gives the better error.
         return None
     actual = printed.removeprefix("boomerang ").strip()

@@ -1,7 +1,6 @@
 // The entry point for Node.js. It has the same exports as the default one. Only the files in this
 // directory may use Node.js APIs.
 /// <reference types="node" />
-import { webcrypto } from "node:crypto";
 import { readFileSync } from "node:fs";
 import { hostname } from "node:os";
 import { format } from "node:util";
@@ -10,7 +9,6 @@ import { platform } from "../platform.js";
 import { captureConsole, scope } from "./handlers.js";
 import { NodeTransport } from "./transport.js";
 
-platform.crypto = webcrypto as Crypto;
 platform.transport = (tls) => new NodeTransport(tls);
 platform.readProc = (name) => {
   try {

@@ -64,7 +64,7 @@ impl TestServer {
         for (name, value) in
             headers.iter().chain(&[("host", "node:1"), ("content-type", "application/json")])
         {
-            request = request.header(*name, *value);
+            request = request.header(*name, value.as_bytes());
         }
         self.send(request.body(body.to_string().into()).unwrap()).await
     }

@@ -1,6 +1,6 @@
 module boomerang/peers
 
-go 1.26.0
+go 1.27
 
 require (
 	example.com/boomerang v0.0.0

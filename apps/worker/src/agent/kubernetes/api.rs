@@ -2,7 +2,6 @@
 //! `deploy/helm/boomerang/templates/worker.yaml` allows exactly these.
 
 use std::error::Error;
-use std::sync::Arc;
 use std::time::Duration;
 
 use boomerang_core::causes::root_cause;
@@ -56,9 +55,7 @@ impl Api {
                 roots.add(root?)?;
             }
         }
-        let tls = rustls::ClientConfig::builder_with_provider(Arc::new(
-            rustls::crypto::ring::default_provider(),
-        ));
+        let tls = rustls::ClientConfig::builder_with_provider(boomerang_tls::provider());
         let tls = tls
             .with_safe_default_protocol_versions()?
             .with_root_certificates(roots)

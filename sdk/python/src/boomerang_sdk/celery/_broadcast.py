@@ -16,8 +16,9 @@ import secrets
 import socket
 import threading
 from collections import OrderedDict
+from collections.abc import Callable, Iterable, Mapping
 from time import monotonic
-from typing import Any, Callable, Iterable, Mapping, NamedTuple, Optional
+from typing import Any, NamedTuple
 
 from kombu.utils import json
 
@@ -131,7 +132,7 @@ class Listener:
         *,
         queue: str,
         exchange: str,
-        routing_key: Optional[str],
+        routing_key: str | None,
     ) -> None:
         """routing_key: the pattern to subscribe to, or `None` to listen for replies."""
         self.callback = callback
@@ -247,7 +248,7 @@ class Listener:
             if len(parts) == int(count):
                 del self._parts[key]
                 return list(json.loads("".join(part for _, part in sorted(parts.items()))))
-        except (KeyError, AttributeError, TypeError, ValueError):
+        except KeyError, AttributeError, TypeError, ValueError:
             log.warning("job %s: the payload is not a broadcast", job["id"])
         if len(self._parts) > _INCOMPLETE_TEXTS_MAX:
             self._parts.popitem(last=False)

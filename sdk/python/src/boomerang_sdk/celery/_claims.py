@@ -11,10 +11,11 @@ import secrets
 import time
 import weakref
 from collections import OrderedDict
+from collections.abc import Hashable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
 from time import monotonic
-from typing import TYPE_CHECKING, Any, Hashable, Iterator, Optional, Sequence, Union
+from typing import TYPE_CHECKING, Any
 
 from celery.exceptions import WorkerShutdown
 from kombu.transport import virtual
@@ -45,7 +46,7 @@ RELEASE: _output.Report = ("release", {})
 
 # The reports that the cluster has not confirmed, each with its task's failure, by `HeldJob._key`.
 # They outlive the connection, which Celery may replace during an outage.
-_unconfirmed: OrderedDict[Hashable, tuple[_output.Report, Optional[_output.Report]]] = OrderedDict()
+_unconfirmed: OrderedDict[Hashable, tuple[_output.Report, _output.Report | None]] = OrderedDict()
 
 
 def dead_letter(error: str, stack: str = "") -> _output.Report:
@@ -59,12 +60,12 @@ class HeldJob:
         self.claimer = claimer
         self.lease = lease
         self.queue = claimer.kombu_queues[lease.job.queue]
-        self.failure: Optional[_output.Report] = None
+        self.failure: _output.Report | None = None
         """Set if the task has raised an exception. Celery acknowledges it nevertheless."""
-        self.report: Optional[_output.Report] = None
+        self.report: _output.Report | None = None
         """What the job was settled with."""
         self.has_started = False
-        self._postponed: Optional[list[_output.Report]] = None
+        self._postponed: list[_output.Report] | None = None
         job = lease.job
         # An expired lease increases both numbers. A retry by an operator changes their difference,
         # so it does not get an earlier outcome. Another cluster may use the same ID.
@@ -130,9 +131,9 @@ class HeldJob:
 
 def _on_outcome(
     key: Hashable,
-    lease_to_log: Optional[weakref.ref[Lease]],
+    lease_to_log: weakref.ref[Lease] | None,
     report: _output.Report,
-    result: Union[str, Exception],
+    result: str | Exception,
 ) -> None:
     """lease_to_log: `None` if Celery has logged the error. Sentry would get two events."""
     if isinstance(result, str):
@@ -144,7 +145,7 @@ def _on_outcome(
 class Claimer(Worker):
     """A worker that holds each job until `settle`, instead of running a handler for it."""
 
-    celery_name: Optional[str] = None
+    celery_name: str | None = None
     """The name of the Celery worker in this process, if there is one."""
 
     def __init__(self, channel: Channel, queues: Sequence[str], prefetch: int) -> None:
@@ -169,7 +170,7 @@ class Claimer(Worker):
     def set_prefetch(self, prefetch: int) -> None:
         self._slots.resize(prefetch)
 
-    def claim_one(self) -> Optional[HeldJob]:
+    def claim_one(self) -> HeldJob | None:
         # Wait until the settled jobs are reported, so that a requeued message is available again.
         self._slots.until(
             lambda: len(self._slots.leases) == len(self._unsettled), monotonic() + _RELEASE_TIMEOUT
@@ -215,7 +216,7 @@ class Claimer(Worker):
         super()._poll()
         time.sleep(_POLL_PAUSE_SECONDS)
 
-    def _new_claim(self) -> Optional[dict[str, Any]]:
+    def _new_claim(self) -> dict[str, Any] | None:
         claim = super()._new_claim()
         if claim:
             # A claim prefers its first queue, but Celery serves its queues equally. If they do not

@@ -5,8 +5,9 @@ from __future__ import annotations
 import os
 import socket
 from collections import deque
+from collections.abc import Callable, Sequence
 from time import monotonic
-from typing import Any, Callable, Optional, Protocol, Sequence, Union
+from typing import Any, Protocol
 
 from .._concurrency import Background, Monitor
 from .._retries import log
@@ -28,7 +29,7 @@ class Inbox:
 
     def __init__(self) -> None:
         self._state = Monitor()
-        self._items: deque[Union[Delivery, BaseException]] = deque()
+        self._items: deque[Delivery | BaseException] = deque()
         # For an event loop: the first socket is readable exactly while there are items.
         self._sockets: Sequence[socket.socket] = ()
 
@@ -43,7 +44,7 @@ class Inbox:
                     self._sockets[1].send(b"!")
             return self._sockets[0]
 
-    def put(self, items: Sequence[Union[Delivery, BaseException]]) -> None:
+    def put(self, items: Sequence[Delivery | BaseException]) -> None:
         with self._state:
             if self._sockets and items and not self._items:
                 self._sockets[1].send(b"!")
@@ -54,7 +55,7 @@ class Inbox:
         self._state.until(lambda: self._items, deadline)
         return len(self._items)
 
-    def take(self) -> Optional[Delivery]:
+    def take(self) -> Delivery | None:
         with self._state.lock:
             if not self._items:
                 return None

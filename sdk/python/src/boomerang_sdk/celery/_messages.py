@@ -6,9 +6,10 @@ import hashlib
 import json
 import re
 import zlib
+from collections.abc import Mapping
 from contextlib import suppress
-from datetime import datetime, timezone
-from typing import Any, Mapping, Optional, Union
+from datetime import UTC, datetime
+from typing import Any
 
 from kombu.utils import json as kombu_json
 
@@ -38,18 +39,18 @@ def job_queue(name: str) -> str:
     return name if is_valid else with_suffix(name, digest(name))
 
 
-def future_eta(headers: Mapping[str, Any]) -> Optional[datetime]:
+def future_eta(headers: Mapping[str, Any]) -> datetime | None:
     """Returns `None` for an `eta` in the past, which would put the job ahead of the whole queue."""
     try:
         eta = datetime.fromisoformat(headers["eta"].replace("Z", "+00:00"))
-    except (KeyError, AttributeError, ValueError):
+    except KeyError, AttributeError, ValueError:
         return None
     # Celery's worker also reads a time without a zone as UTC.
-    eta = eta if eta.tzinfo else eta.replace(tzinfo=timezone.utc)
-    return eta if eta > datetime.now(timezone.utc) else None
+    eta = eta if eta.tzinfo else eta.replace(tzinfo=UTC)
+    return eta if eta > datetime.now(UTC) else None
 
 
-def to_payload(message: Mapping[str, Any]) -> Union[str, bytes]:
+def to_payload(message: Mapping[str, Any]) -> str | bytes:
     """Embeds a JSON body as a value instead of a string, if it can be restored exactly."""
     fields = dict(message)
     if message["content-type"] == "application/json":
@@ -65,7 +66,7 @@ def to_payload(message: Mapping[str, Any]) -> Union[str, bytes]:
     return zlib.compress(payload) if len(payload) > _COMPRESS_ABOVE_BYTES else payload.decode()
 
 
-def from_payload(payload: Union[str, bytes]) -> Any:
+def from_payload(payload: str | bytes) -> Any:
     fields = json.loads(zlib.decompress(payload) if isinstance(payload, bytes) else payload)
     body = json.dumps(fields.pop("json")) if "json" in fields else fields.pop("body")
     # kombu's decoder restores the types in the headers. Those in the body are left to the consumer.

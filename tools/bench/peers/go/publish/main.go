@@ -174,7 +174,7 @@ func publishSteadily(publish publisher, after, last int64, rate int) time.Durati
 // serverCPUTime adds up the CPU time of the processes in $SERVER_PIDS and their finished children.
 func serverCPUTime() (total time.Duration) {
 	const tick = 10 * time.Millisecond
-	for _, pid := range strings.Fields(os.Getenv("SERVER_PIDS")) {
+	for pid := range strings.FieldsSeq(os.Getenv("SERVER_PIDS")) {
 		stat := string(must(os.ReadFile("/proc/" + pid + "/stat")))
 		for _, ticks := range strings.Fields(stat[strings.LastIndex(stat, ")"):])[12:16] {
 			total += time.Duration(must(strconv.Atoi(ticks))) * tick
