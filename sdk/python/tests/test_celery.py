@@ -10,11 +10,12 @@ import ssl
 import subprocess
 import sys
 import time
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from pathlib import Path
-from typing import Any, Iterator
+from typing import Any
 
 import celery_app
 import pytest
@@ -209,6 +210,36 @@ def test_repeated_publish_creates_one_job(
     assert (len(calls), len(site.jobs())) == (5, 1)
 
 
+def test_publish_survives_a_reconnection_while_it_declares(
+    site: Deployment, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def fail_once(*_: Any) -> None:
+        monkeypatch.undo()
+        raise Unreachable("the node is down")
+
+    monkeypatch.setattr(Transport.Channel, "_size", fail_once)
+    site.record.delay("once")
+    assert Transport.Channel._size is not fail_once
+    assert len(site.jobs()) == 1
+
+
+def test_retry_of_a_task_waits_for_a_restart(tmp_path: Path) -> None:
+    with (
+        closing(Cluster(1)) as cluster,
+        deploy(cluster.urls, tmp_path, task_acks_late=False) as site,
+    ):
+        site.app.send_task("poll")
+        site.start_worker("--concurrency", "1")
+        site.wait_for_successes(1)
+        wait_until((tmp_path / "polling").exists)
+        cluster.run("kill 1")
+        (tmp_path / "go").touch()
+        # Longer than Celery's own retries.
+        time.sleep(3)
+        cluster.run("start")
+        wait_until(lambda: site.jobs(state="scheduled"))
+
+
 def test_publish_does_not_wait_for_a_node_that_is_down(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -348,7 +379,7 @@ def test_entry_point_does_not_import_the_sdk() -> None:
 
 def random_value(generator: random.Random, depth: int = 0) -> Any:
     text = "".join(generator.choices('a"\\ \n\0я😀\udc80', k=generator.randrange(5)))
-    values = [text, 2**70, 0.1, -math.inf, None, b"\xff", datetime.now(timezone.utc)]
+    values = [text, 2**70, 0.1, -math.inf, None, b"\xff", datetime.now(UTC)]
     if depth < 3:
         items = [random_value(generator, depth + 1) for _ in range(generator.randrange(4))]
         values += [items, {f"{text}{index}": item for index, item in enumerate(items)}] * 3

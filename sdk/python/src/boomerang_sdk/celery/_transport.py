@@ -6,14 +6,16 @@ import atexit
 import math
 import os
 import re
-import socket
 import ssl
 import weakref
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import cached_property
 from time import monotonic
-from typing import Any, Mapping, Optional, Sequence
+from typing import Any
 
+from amqp import RecoverableConnectionError
+from celery._state import get_current_worker_task
 from kombu import serialization
 from kombu.exceptions import KombuError
 from kombu.transport import base, virtual
@@ -36,6 +38,8 @@ _CLIENT_OPTIONS = ("timeout", "attempt_timeout", "hedge_delay", "proxy")
 _KEY_PROPERTY = "boomerang_idempotency_key"
 # Outlasts a leader's failover. After that, Celery's retry policy decides.
 _PUBLISH_TIMEOUT = "5s"
+# Outlasts a node's restart. If a task cannot publish its retry or its successor, Celery drops that.
+_TASK_PUBLISH_SECONDS = 60.0
 
 
 def _ssl_context(setting: object) -> ssl.SSLContext:
@@ -62,7 +66,10 @@ class _Publisher(Boomerang):
 
     def _attempts(self, **options: Any) -> Attempts:
         attempts = super()._attempts(**options)
-        attempts.waits_for_restart = False
+        if get_current_worker_task():
+            attempts.deadline = max(attempts.deadline, monotonic() + _TASK_PUBLISH_SECONDS)
+        else:
+            attempts.waits_for_restart = False
         return attempts
 
 
@@ -78,7 +85,7 @@ class Channel(virtual.Channel):
         self._pid = os.getpid()
         self._claimers: list[Claimer] = []
         # Claims for the current consumers. It is replaced when their queues change.
-        self._claimer: Optional[Claimer] = None
+        self._claimer: Claimer | None = None
         # Hold the messages of `basic_get`, by queue.
         self._getters: dict[str, Claimer] = {}
         self._no_ack: dict[str, bool] = {}
@@ -93,11 +100,14 @@ class Channel(virtual.Channel):
         message["properties"].setdefault(_KEY_PROPERTY, random_key())
         return message
 
-    def encode_body(self, body: Any, encoding: Optional[str] = None) -> Any:
+    def encode_body(self, body: Any, encoding: str | None = None) -> Any:
         """Leaves text as it is, so that it is readable in the panel."""
         return (body, "utf-8") if isinstance(body, str) else super().encode_body(body, encoding)
 
     def basic_publish(self, message: Any, exchange: str, routing_key: str, **options: Any) -> None:
+        # If kombu reconnects while it declares the queue, it still publishes on the old channel.
+        if self.closed:
+            raise RecoverableConnectionError("the channel is closed")
         is_task = "task" in message["headers"]
         if exchange and is_task:
             self._declare_task_queues()
@@ -381,7 +391,7 @@ class Transport(virtual.Transport):
         self.failure_records = Outbox("task failures", self._send_failure_records)
         self.short_lived_queues: set[str] = set()
         """The queues that are declared to end with their consumers."""
-        self.subscriptions: dict[str, set[tuple[str, Optional[str]]]] = {}
+        self.subscriptions: dict[str, set[tuple[str, str | None]]] = {}
         """The exchanges and routing keys of the queues that listen to broadcasts."""
         self._hub: Any = None
         self._pid = os.getpid()
@@ -419,16 +429,15 @@ class Transport(virtual.Transport):
         self.boomerang = Boomerang(list(by_url), **options)
         self.publisher = _Publisher(list(by_url), **{"timeout": _PUBLISH_TIMEOUT, **options})
         self.sender = Sender(self.publisher)
-        self.publisher._request(
-            "GET", "/v1/session", single_attempt_timeout=settings.connect_timeout or math.inf
-        )
+        timeout = None if get_current_worker_task() else settings.connect_timeout or math.inf
+        self.publisher._request("GET", "/v1/session", single_attempt_timeout=timeout)
         self.boomerang._nodes = self.publisher._nodes
         # Celery logs this address as the one that it is connected to.
         settings.hostname, settings.port = by_url[self.publisher._nodes.url]
         _connected.add(self)
         return super().establish_connection()
 
-    def _node_url(self, host: str, port: Optional[int]) -> str:
+    def _node_url(self, host: str, port: int | None) -> str:
         scheme = "https" if self.client.ssl else "http"
         return f"{scheme}://{f'[{host}]' if ':' in host else host}:{port or self.default_port}"
 
@@ -469,13 +478,13 @@ class Transport(virtual.Transport):
             if isinstance(result, BoomerangError):
                 log.warning("task failure not recorded: %s", result.detail)
 
-    def drain_events(self, connection: Any, timeout: Optional[float] = None) -> None:
+    def drain_events(self, connection: Any, timeout: float | None = None) -> None:
         deadline = math.inf if timeout is None else monotonic() + timeout
         self._start_claiming()
         while count := self.inbox.wait(deadline):
             if sum(self._deliver_next() for _ in range(count)):
                 return
-        raise socket.timeout()
+        raise TimeoutError()
 
     def register_with_event_loop(self, connection: Any, loop: Any) -> None:
         self._hub = loop
