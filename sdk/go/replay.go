@@ -217,6 +217,9 @@ func resolve(
 		open = slices.DeleteFunc(open, func(step *openStep) bool {
 			return steps[step.index].State != JobStepStatePending
 		})
+		for _, step := range open {
+			step.request.StaysPending = false
+		}
 	}
 }
 
@@ -581,10 +584,10 @@ func (l *Lease) begin(key stepName, count int) (steps []*JobStep, open []*openSt
 		s.uses[key]++
 		steps[i] = s.stored[stepID{key, s.uses[key]}]
 		if steps[i] == nil || steps[i].State == JobStepStatePending {
-			open = append(open, &openStep{
-				index:   i,
-				request: NewJobStep{Kind: key.kind, Name: key.name, Occurrence: s.uses[key]},
-			})
+			request := NewJobStep{Kind: key.kind, Name: key.name, Occurrence: s.uses[key]}
+			// Keeps a hedged request from ending a step that the handler has seen as pending.
+			request.StaysPending = key.kind != JobStepKindRun
+			open = append(open, &openStep{index: i, request: request})
 		}
 	}
 	s.activeAt = time.Now()

@@ -76,7 +76,7 @@ impl Batch {
 ///   Pause            Paused, Resumed, NotFound
 ///   Trigger          Triggered, AlreadyTriggered, InvalidChange, TooLate, NotFound
 ///   Backfill         Backfilled, InvalidChange, NotFound
-///   Replay           Replayed, KeyHeld, NotFound
+///   Replay           Replayed, KeyHeld, NotFound, Job (with a rejection)
 ///   Purge            Done, NotFound
 ///   Bulk             Done, Exists, OverQuota, Stale
 /// Jobs and workflows, which have their own requests and replies

@@ -20,7 +20,7 @@ use boomerang_schema::rows::{
 use boomerang_wire::convert::job_input_payload;
 use bytes::Bytes;
 
-use crate::jobs::{JobRejection, JobReply};
+use crate::jobs::JobReply;
 use crate::settle::deterministic_random;
 use crate::{DeadLetterInfo, Purge, Replay, Reply, Shard, delivered_as, delivered_due};
 
@@ -221,7 +221,7 @@ impl Shard<'_, '_> {
         if row.is_job && !is_retry {
             let job = self.rows.require(&Key::job(self.group, original_id))?;
             return Ok(match self.retry_job(original_id, job, new_payload)? {
-                JobReply::Rejected(JobRejection::KeyHeld(id)) => Reply::KeyHeld { id },
+                rejected @ JobReply::Rejected(_) => Reply::Job(rejected),
                 _ => Reply::Replayed { id: original_id },
             });
         }

@@ -20,7 +20,7 @@ import { checkOptions, pick } from "./options.js";
 import { failureReport, successReport } from "./output.js";
 import { platform } from "./platform.js";
 import { isKey } from "./requests.js";
-import { type Rejection, decode, encode, toJson } from "./schema.js";
+import { type Rejection, decode, encode, stringify, toJson } from "./schema.js";
 import type { Duration } from "./times.js";
 import { PREPARE, WORKER_OPTIONS, Worker, type WorkerOptions } from "./worker.js";
 
@@ -305,6 +305,8 @@ export class App {
         onConflict: _onConflict,
         ...job
       } = await newJob(definition, payload, settings, typeError);
+      // A stored default, such as a date or a random token, would be shared by all occurrences.
+      job.payload = JSON.parse(stringify(payload, typeError));
       return this.#submit([job], (jobs) => {
         const { retry, expiresAfter, deadLetters, ...template } = jobs[0]!;
         return this.client.putSchedule(

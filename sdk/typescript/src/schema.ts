@@ -106,8 +106,9 @@ export async function encode(
 }
 
 /**
- * Parses `text`, and adds the fields that the schema has added to `received`. Otherwise each attempt
- * would compute them again. Adds none unless the schema accepts them as input, with the same result.
+ * Parses `text`, and adds the fields that the schema has added to `received`. Otherwise each
+ * attempt would compute them again. Adds none unless the schema accepts them as input, with the
+ * same result.
  */
 async function withDefaults(schema: Schema, text: string, received: unknown): Promise<unknown> {
   const json: unknown = JSON.parse(text);
@@ -139,7 +140,7 @@ function addMissing(json: any, received: any, path: Path, added: Path[]): void {
 }
 
 /** A `bigint` becomes a string, which a schema can convert back. */
-function stringify(value: unknown, reject: Rejection): string {
+export function stringify(value: unknown, reject: Rejection): string {
   try {
     return JSON.stringify(value) ?? "null";
   } catch {

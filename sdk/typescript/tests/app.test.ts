@@ -174,6 +174,16 @@ test("a schema's defaults are stored, and are part of the key", async (t) => {
   await node.client.cancelJob(job.id);
 });
 
+test("a schedule leaves a schema's defaults to each occurrence", async (t) => {
+  const { app, queue } = setUp(t);
+  const payload = z.object({ member: z.int(), token: z.number().default(Math.random) });
+  const charge = defineJob("charge", { queue, payload });
+  app.schedule(queue, charge, { member: 1 }, { cron: "0 0 1 1 *" });
+  await app.putSchedules();
+  assert.deepEqual((await node.client.getSchedule(queue)).job?.payload, { member: 1 });
+  await node.client.deleteSchedule(queue);
+});
+
 test("a signal by key skips a job that is being cancelled", async (t) => {
   const { app, queue } = setUp(t);
   let finish = () => {};
@@ -186,7 +196,7 @@ test("a signal by key skips a job that is being cancelled", async (t) => {
   await eventually(async () => (await old.get()).state === "running");
   await old.cancel();
   const next = await app.enqueue(collect, false);
-  await node.client.signalJob("key:invoice", "paid", { queue, payload: 7 });
+  await node.client.signalJob("key:invoice", "paid", 7, { queue });
   finish();
   assert.equal(await next.result(), 7);
   worker.stop();

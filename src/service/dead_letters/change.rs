@@ -4,7 +4,7 @@ use boomerang_core::{AccessScope, DeadLetterId, Permission};
 use boomerang_dispatch::propose::Proposal;
 use boomerang_schema::keys::Key;
 use boomerang_schema::rows::DeadLetterRow;
-use boomerang_shard::jobs::JobRejection;
+use boomerang_shard::jobs::{JobRejection, JobReply};
 use boomerang_shard::{Purge, Reply, Request};
 use boomerang_wire::convert::has_job_payload;
 use boomerang_wire::proto::{
@@ -59,6 +59,7 @@ pub(crate) async fn replay(
             Ok(ReplayDeadLetterResponse { task_id: id.to_string(), ..Default::default() })
         }
         Reply::KeyHeld { id } => Err(rejection_to_problem(JobRejection::KeyHeld(id), group)),
+        Reply::Job(JobReply::Rejected(rejection)) => Err(rejection_to_problem(rejection, group)),
         _ => Err(not_found(id)),
     }
 }

@@ -358,6 +358,10 @@ impl Shard<'_, '_> {
         let Some(mut job) = self.leased_job(lease)? else { return Ok(STALE) };
         let now_ms = self.meta.now_ms;
         let is_prefetched = job.running().is_some_and(|attempt| attempt.is_prefetched);
+        // Starting it now would hide that the lease is from before the rollback.
+        if is_prefetched && self.may_have_lost_steps(&job) {
+            return self.revoke_after_rollback(lease.id, job);
+        }
         let is_too_late = is_prefetched && job.expires_ms.is_some_and(|at_ms| at_ms < now_ms);
         let cancel = job.must_stop(now_ms) || is_too_late;
         if !cancel {
@@ -533,6 +537,26 @@ impl Shard<'_, '_> {
         };
         job.attempt_bytes += attempt.error.len() as u64;
         self.end_job_attempt(id, job, state, next_due_ms)
+    }
+
+    /// Takes the job from a worker that may build on lost steps. This uses no attempt.
+    pub(super) fn revoke_after_rollback(
+        &mut self,
+        id: ItemId,
+        mut job: JobRow,
+    ) -> Result<JobReply, StoreError> {
+        self.unindex_job(id, &job)?;
+        let attempt = job.last_attempt.as_mut().expect("the job is running");
+        attempt.error =
+            format!("the shard lost data while worker '{}' had the job", attempt.worker);
+        job.attempt_bytes += attempt.error.len() as u64;
+        let (state, next_due_ms) = if job.cancelling {
+            (JobAttemptState::Expired, None)
+        } else {
+            (JobAttemptState::Released, Some(job.due_ms))
+        };
+        self.end_job_attempt(id, job, state, next_due_ms)?;
+        Ok(STALE)
     }
 
     /// Ends the job's current attempt in `state` and stores the job. If `next_due_ms` is set, the

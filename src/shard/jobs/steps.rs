@@ -353,10 +353,12 @@ impl Shard<'_, '_> {
         requested: Vec<NewStep>,
         allows_results: bool,
     ) -> Result<JobReply, StoreError> {
-        let Some(mut job) = self.leased_job(lease)?.filter(|job| !self.may_have_lost_steps(job))
-        else {
+        let Some(mut job) = self.leased_job(lease)? else {
             return Ok(JobReply::Rejected(JobRejection::StaleLease));
         };
+        if self.may_have_lost_steps(&job) {
+            return self.revoke_after_rollback(lease.id, job);
+        }
         if !allows_results && self.has_large_results(lease.id, &job, &requested)? {
             return Ok(JobReply::Resubmit(Box::new(JobRequest::RecordSteps(lease, requested))));
         }
@@ -402,7 +404,7 @@ impl Shard<'_, '_> {
 
     /// Whether the job's lease is from before a restore or a recovery. Its worker may then build on
     /// steps that the shard has lost. Tokens from after the rollback are at least its time.
-    fn may_have_lost_steps(&self, job: &JobRow) -> bool {
+    pub(super) fn may_have_lost_steps(&self, job: &JobRow) -> bool {
         let rollback_ms = self.meta.rollback_ms;
         job.running()
             .is_some_and(|attempt| attempt.started_ms.max(attempt.token.term) < rollback_ms)

@@ -2,6 +2,7 @@
 
 use super::steps::finish;
 use super::*;
+use crate::Replay;
 
 fn keyed_job(key: &str) -> NewJob {
     let spec = JobSpec {
@@ -68,4 +69,27 @@ fn job_is_not_retried_after_a_newer_one_with_its_key() {
     let rejection = JobReply::Rejected(JobRejection::Superseded(new));
     assert_eq!(shard.request(1, JobRequest::Retry(old, scope)), rejection);
     assert!(matches!(shard.request(1, JobRequest::Retry(new, scope)), JobReply::Job { .. }));
+}
+
+#[test]
+fn replay_of_a_dead_letter_is_rejected_like_a_retry() {
+    let mut shard = TestShard::default();
+    let [old, new] = [(); 2].map(|()| {
+        let mut job = keyed_job("a");
+        job.spec.failure_handler.clear();
+        job.spec.dead_letter = Some(String::new());
+        let id = shard.submit(job).id;
+        let lease = shard.lease(id);
+        shard.request(1, finish(lease, Report::FailPermanently));
+        id
+    });
+    let replay = Replay {
+        dead_letter_id: shard.dead_letters().into_keys().find(|id| id.task == old).unwrap(),
+        access_scope: AccessScope::Own(OWNER),
+        child_task: ItemId::new(1, Slot(1), 2),
+        payload: None,
+        is_retry: false,
+    };
+    let rejection = Reply::Job(JobReply::Rejected(JobRejection::Superseded(new)));
+    assert_eq!(shard.apply(1, Request::Replay(replay)), rejection);
 }

@@ -98,7 +98,7 @@ pub(crate) fn sample_log() -> Vec<Bytes> {
 }
 
 impl TestShard {
-    fn dead_letters(&self) -> BTreeMap<DeadLetterId, DeadLetterRow> {
+    pub(super) fn dead_letters(&self) -> BTreeMap<DeadLetterId, DeadLetterRow> {
         let rows = table::DeadLetter::range(GROUP).all_rows(&self.rows).unwrap();
         rows.into_iter().map(|(key, row)| (key.id, row)).collect()
     }

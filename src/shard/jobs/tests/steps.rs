@@ -153,7 +153,7 @@ impl TestShard {
         calls.collect()
     }
 
-    fn lease(&mut self, id: ItemId) -> Lease {
+    pub(super) fn lease(&mut self, id: ItemId) -> Lease {
         self.apply_and_check(1, JobRequest::Claim(self.claim(vec![id]))).unwrap();
         self.leases.last().copied().filter(|lease| lease.id == id).expect("the job is claimable")
     }
@@ -548,8 +548,11 @@ fn lease_from_before_a_rollback_records_no_step() {
     let record = |lease| JobRequest::RecordSteps(lease, vec![step("a", run())]);
     let old = shard.leases[0];
     assert_eq!(shard.request(1, record(old)), JobReply::Rejected(JobRejection::StaleLease));
-    shard.apply_and_check(1, finish(old, Report::Release)).unwrap();
+    shard.check_indexes();
+    // The job is ready at once, and has used no attempt.
+    shard.granted.remove(&id);
     let new = shard.lease(id);
+    assert_eq!(shard.jobs()[&id].attempt, 1);
     assert!(matches!(shard.request(1, record(new)), JobReply::Steps { .. }));
 }
 
