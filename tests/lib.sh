@@ -79,15 +79,15 @@ concurrently() { # concurrently <how many at a time> <command...>
 # ---- Tools
 
 # Sets TOOL to $TARGET/tools/<name>, and adds its `bin` directory to PATH. Runs the installer to
-# fill the directory, unless it has already run with the same arguments. An argument that names a
-# file counts with its contents. Waits if another suite is installing the same tool.
+# fill the directory, unless it has already run with the same arguments and Python. An argument that
+# names a file counts with its contents. Waits if another suite is installing the same tool.
 install_tool() { # install_tool <name> <installer> <argument...>
     TOOL=$TARGET/tools/$1
     shift
     mkdir -p "$TARGET/tools"
     (
         ! has flock || flock 9
-        key=$(echo "$TOOL $*" && for word; do [ ! -f "$word" ] || cksum <"$word"; done)
+        key=$(echo "$TOOL $* $(python3 -V 2>/dev/null)" && for word; do [ ! -f "$word" ] || cksum <"$word"; done)
         [ "$key" != "$(cat "$TOOL/.installed" 2>/dev/null)" ] || exit 0
         echo "Installing $TOOL"
         rm -rf "$TOOL"

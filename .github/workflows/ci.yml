@@ -54,7 +54,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 20
     env:
-      RUSTUP_TOOLCHAIN: "1.95"
+      RUSTUP_TOOLCHAIN: "1.100"
     steps:
       - uses: actions/checkout@11d5960a326750d5838078e36cf38b85af677262 # v4.4.0
         with:
@@ -78,13 +78,13 @@ jobs:
           persist-credentials: false
       - run: rustup toolchain install 1.100 --profile minimal
       - run: docker pull "$TEST_IMAGE"
-      - run: cargo +1.95 test --locked -p boomerang-worker --test it -- --ignored manual_real_engine_
+      - run: cargo +1.100 test --locked -p boomerang-worker --test it -- --ignored manual_real_engine_
 
   macos:
     runs-on: macos-15
     timeout-minutes: 40
     env:
-      RUSTUP_TOOLCHAIN: "1.95"
+      RUSTUP_TOOLCHAIN: "1.100"
     steps:
       - uses: actions/checkout@11d5960a326750d5838078e36cf38b85af677262 # v4.4.0
         with:

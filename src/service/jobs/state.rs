@@ -36,8 +36,8 @@ pub(crate) fn rejection_to_problem(rejection: JobRejection, group: GroupId) -> P
              its retention has ended",
         ),
         JobRejection::StaleLease => Problem::stale_lease(
-            "stale lease: it has expired, or the token does not match the job's current \
-             attempt; nothing was changed",
+            "stale lease: it has ended, or the token does not match the job's current attempt; \
+             the request was not applied",
         ),
         JobRejection::WrongState(state) => {
             let state = match state {

@@ -358,14 +358,13 @@ impl Shard<'_, '_> {
         let Some(mut job) = self.leased_job(lease)? else { return Ok(STALE) };
         let now_ms = self.meta.now_ms;
         let is_prefetched = job.running().is_some_and(|attempt| attempt.is_prefetched);
-        // Starting it now would hide that the lease is from before the rollback.
-        if is_prefetched && self.may_have_lost_steps(&job) {
-            return self.revoke_after_rollback(lease.id, job);
-        }
         let is_too_late = is_prefetched && job.expires_ms.is_some_and(|at_ms| at_ms < now_ms);
         let cancel = job.must_stop(now_ms) || is_too_late;
         if !cancel {
-            start_prefetched(&mut job, now_ms);
+            // A later start would hide that the lease is from before a rollback.
+            let old_attempt = job.running().filter(|_| self.may_have_lost_steps(&job));
+            let started_ms = old_attempt.map_or(now_ms, |attempt| attempt.started_ms);
+            start_prefetched(&mut job, started_ms);
         }
         let until_ms = match job.running() {
             Some(attempt) if cancel => attempt.lease_until_ms,
