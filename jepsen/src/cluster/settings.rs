@@ -65,7 +65,7 @@ pub fn find_binaries() -> Option<PathBuf> {
     from_env
         .into_iter()
         .chain(build_dirs)
-        .find(|dir| ["boomerang", "boomtool"].iter().all(|name| dir.join(name).exists()))
+        .find(|dir| ["boomerang", "boomtool"].iter().all(|name| dir.join(name).is_file()))
 }
 
 /// File name of the server binary to run. Only `boomerang-faulty` contains the deliberate bugs that
