@@ -219,7 +219,7 @@ def test_publish_survives_a_reconnection_while_it_declares(
 
     monkeypatch.setattr(Transport.Channel, "_size", fail_once)
     site.record.delay("once")
-    assert Transport.Channel._size is not fail_once
+    assert Transport.Channel._size.__name__ == "_size"
     assert len(site.jobs()) == 1
 
 
