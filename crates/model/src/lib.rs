@@ -30,6 +30,7 @@ pub mod times;
 mod workflows;
 
 pub use access::*;
+// With this feature, utoipa provides the macros, and Cargo would report the crate as unused.
 #[cfg(feature = "openapi")]
 use boomerang_openapi as _;
 #[cfg(not(feature = "openapi"))]

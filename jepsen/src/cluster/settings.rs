@@ -60,7 +60,7 @@ impl ClusterSettings {
 pub fn find_binaries() -> Option<PathBuf> {
     let from_env = std::env::var_os("BIN").map(PathBuf::from);
     let current_exe = std::env::current_exe().unwrap_or_default();
-    // A test is in `build/PACKAGE/HASH/out` below that directory.
+    // Cargo puts a test four levels below the programs, in `build/PACKAGE/HASH/out`.
     let build_dirs = current_exe.ancestors().skip(1).take(5).map(Path::to_owned);
     from_env
         .into_iter()
