@@ -3,6 +3,7 @@ package boomerang
 import (
 	"cmp"
 	"context"
+	"crypto/sha256"
 	"errors"
 	"fmt"
 	"maps"
@@ -293,26 +294,50 @@ func (d *Definition[In, Out]) Enqueue(
 	payload In,
 	opts *JobOptions,
 ) (*Handle[Out], error) {
-	handles, err := d.EnqueueMany(ctx, []In{payload}, opts)
+	handles, err := d.enqueue(ctx, []In{payload}, opts, func([]NewJob) {})
 	return handles[0], err
 }
 
 // EnqueueMany creates one job per payload, as [Client.CreateJobs] does. It always returns one
 // handle per payload. After an error, the handles of the jobs that are not known to be stored are
-// nil.
+// nil. A later call with the same IdempotencyKey skips the payloads that this one has stored.
 func (d *Definition[In, Out]) EnqueueMany(
 	ctx context.Context,
 	payloads []In,
 	opts *JobOptions,
+) ([]*Handle[Out], error) {
+	return d.enqueue(ctx, payloads, opts, deriveIdempotencyKeys)
+}
+
+// deriveIdempotencyKeys extends each job's idempotency key with a digest of its handler and
+// payload, and the number of equal payloads before it. Its position would not do: a repeated call
+// may have other payloads, or another order.
+func deriveIdempotencyKeys(jobs []NewJob) {
+	counts := map[[sha256.Size]byte]int{}
+	for i, job := range jobs {
+		if job.IdempotencyKey != "" {
+			digest := sha256.Sum256(fmt.Appendf(nil, "%q%s", job.Handler, job.Payload.(Value).json))
+			counts[digest]++
+			jobs[i].IdempotencyKey += fmt.Sprintf(":%x:%d", digest[:16], counts[digest])
+		}
+	}
+}
+
+// enqueue calls adjust before the middleware gets the jobs.
+func (d *Definition[In, Out]) enqueue(
+	ctx context.Context,
+	payloads []In,
+	opts *JobOptions,
+	adjust func([]NewJob),
 ) ([]*Handle[Out], error) {
 	handles := make([]*Handle[Out], len(payloads))
 	client, err := d.app.client()
 	if err != nil {
 		return handles, err
 	}
-	if len(payloads) > 1 && opts != nil && (opts.Key != "" || opts.IdempotencyKey != "") {
+	if len(payloads) > 1 && opts != nil && opts.Key != "" {
 		return handles, errors.New(
-			"boomerang: a Key or IdempotencyKey would merge all payloads into one job: use WithKey",
+			"boomerang: a Key would merge all payloads into one job: use WithKey",
 		)
 	}
 	jobs := make([]NewJob, len(payloads))
@@ -322,6 +347,7 @@ func (d *Definition[In, Out]) EnqueueMany(
 		}
 		opts.applyTo(&jobs[i])
 	}
+	adjust(jobs)
 	return handles, d.app.submit(ctx, jobs, func(ctx context.Context) error {
 		jobs, err := d.app.encodeJobs(ctx, jobs)
 		if err != nil {

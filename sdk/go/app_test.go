@@ -10,6 +10,7 @@ import (
 	"io"
 	"log/slog"
 	"net/http"
+	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -125,6 +126,46 @@ func TestOptionsOverrideDefaults(t *testing.T) {
 		&JobOptions{Priority: new(0), OnConflict: OnConflictReject})
 	is(t, err, ErrConflict)
 	equal(t, []bool{handles[0] == nil, handles[1] == nil}, []bool{true, false})
+}
+
+func TestRepeatedStepEnqueuesEachPayloadOnce(t *testing.T) {
+	app, opts := newApp(t, Config{})
+	mail := Define[string, any](app, "mail", nil, opts)
+	text := Define[string, any](app, "text", nil, opts)
+	// The second run of the step finds other users, in another order.
+	runs := [][]string{{"ada", "bob", "bob"}, {"bob", "cy", "ada", "bob"}}
+	job := startJob(t, Config{}, func(ctx context.Context) error {
+		return errorOf(Step(ctx, "notify", func(ctx context.Context) (any, error) {
+			once := &JobOptions{IdempotencyKey: LeaseFromContext(ctx).Job().ID}
+			users := runs[0]
+			runs = runs[1:]
+			err := errors.Join(
+				errorOf(mail.EnqueueMany(ctx, users, once)),
+				errorOf(text.EnqueueMany(ctx, users[:1], once)),
+			)
+			if err != nil {
+				return nil, Permanent(err)
+			}
+			if len(runs) > 0 {
+				return nil, RetryAfter(errors.New("interrupted"), time.Millisecond)
+			}
+			return nil, nil
+		}))
+	})
+	must(job.Result(t.Context()))
+	another := &JobOptions{IdempotencyKey: "another"}
+	must(mail.EnqueueMany(t.Context(), []string{"ada"}, another))
+	single := must(mail.Enqueue(t.Context(), "dee", another))
+	equal(t, must(single.Get(t.Context())).IdempotencyKey, "another")
+	var sent []string
+	for job, err := range app.Client.ListJobs(t.Context(), &ListJobsOptions{Queue: opts.Queue}) {
+		check(err)
+		payload := must(app.Client.GetJob(t.Context(), job.ID)).Payload
+		sent = append(sent, fmt.Sprint(job.Handler, " ", payload))
+	}
+	slices.Sort(sent)
+	equal(t, strings.Join(sent, ", "),
+		"mail ada, mail ada, mail bob, mail bob, mail cy, mail dee, text ada, text bob")
 }
 
 func TestInvalidPayloadFailsPermanently(t *testing.T) {
@@ -439,6 +480,18 @@ func TestLateStepRunsInNextAttempt(t *testing.T) {
 		})
 	})
 	contains(t, errorOf(job.Result(t.Context())), "it ran")
+}
+
+func TestGoroutineThatFailsAfterSuspensionFailsJob(t *testing.T) {
+	job := startJob(t, Config{}, func(ctx context.Context) error {
+		return firstError(ctx, sleepLong, func(context.Context) error {
+			time.Sleep(5 * quietPeriod)
+			return Permanent(errors.New("no such user"))
+		})
+	})
+	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+	defer cancel()
+	contains(t, errorOf(job.Result(ctx)), "no such user")
 }
 
 func TestLateStepWakesJobInBackoff(t *testing.T) {

@@ -38,6 +38,8 @@ const (
 	// On a test node, how long a slow goroutine has to reach its stored steps.
 	replayLinger = 3 * time.Second
 	lingerMargin = 250 * time.Millisecond
+	// A handler that takes longer to return a suspension has probably waited for a goroutine.
+	promptReturn = 10 * time.Millisecond
 )
 
 var (
@@ -105,6 +107,8 @@ type stepState struct {
 	// errStepPending, or the error that releases the job.
 	suspension  error
 	suspendedAt time.Time
+	// When a pending step last returned ErrSuspended to a goroutine other than the handler's.
+	branchSuspendedAt time.Time
 	// The linger that a late step needs. Once the attempt is reported, it needs its own request.
 	wakeupLinger time.Duration
 	reported     bool
@@ -281,6 +285,9 @@ func (l *Lease) awaitOthers(
 	}
 	if s.suspension == nil && !s.closed {
 		s.suspension, s.suspendedAt = errStepPending, time.Now()
+	}
+	if !isHandlerGoroutine() {
+		s.branchSuspendedAt = time.Now()
 	}
 	return ErrSuspended
 }
@@ -475,6 +482,20 @@ func (l *Lease) requestWakeup() {
 	}()
 }
 
+// wakeForSlowGoroutine makes the next attempt wait for a goroutine that the handler has waited for
+// after the suspension, because an errgroup drops its error.
+func (s *stepState) wakeForSlowGoroutine() {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.closed || s.suspension != errStepPending || s.branchSuspendedAt.IsZero() {
+		return
+	}
+	// The delay may also be the handler's cleanup, so this linger does not build on the last.
+	if lateness := time.Since(s.branchSuspendedAt); lateness > promptReturn {
+		s.wakeupLinger = max(s.wakeupLinger, 4*lateness+lingerMargin)
+	}
+}
+
 // report returns the linger for the report of a suspension or a failure.
 func (s *stepState) report() time.Duration {
 	s.mu.Lock()
@@ -644,6 +665,9 @@ func (l *Lease) Suspended() bool {
 // suspension is not one. It is called again with the error of the handler's middleware.
 func (l *Lease) settle(err error) error {
 	s := &l.steps
+	if isOnlySuspension(err) {
+		s.wakeForSlowGoroutine()
+	}
 	s.close(l.handlerCtx)
 	s.mu.Lock()
 	defer s.mu.Unlock()

@@ -6,9 +6,10 @@ import asyncio
 import json
 import logging
 import threading
+import time
 import uuid
 from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, as_completed
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import timedelta
@@ -33,6 +34,7 @@ from boomerang_sdk import (
     NewJob,
     StepFailed,
     ValidationError,
+    Worker,
     Workflow,
 )
 from boomerang_sdk._framework import JOB_LOG_HANDLER
@@ -196,6 +198,42 @@ def test_mistakes_are_rejected_before_any_request() -> None:
     for message, mistake in mistakes.items():
         with pytest.raises((TypeError, ValueError, ValidationError), match=message):
             mistake()
+
+
+def test_repeated_step_enqueues_each_payload_once(dev: DevNode, queue: str) -> None:
+    app = App()
+    mail = app.declare("mail", str, queue=f"{queue}-out")
+    text = app.declare("text", str, queue=mail.queue)
+    # The second run of the step finds other users, in another order.
+    runs = [["ada", "bob", "bob"], ["bob", "cy", "ada", "bob"]]
+
+    def notify(key: str) -> None:
+        users = runs.pop(0)
+        mail.enqueue_many(users, idempotency_key=key)
+        text.enqueue_many(users[:1], idempotency_key=key)
+        if runs:
+            raise ConnectionError
+
+    @app.job(queue=queue, retry={"attempts": 2, "interval": "1ms"})
+    def fan_out(ctx: Context, _: None) -> None:
+        ctx.step("notify", notify, ctx.job.id)
+
+    with dev.serve(app):
+        fan_out.enqueue(None).result(timeout="1m")
+        mail.enqueue_many(["ada"], idempotency_key="another")
+    jobs = [dev.client.get_job(job.id) for job in dev.client.list_jobs({"queue": mail.queue})]
+    assert sorted(f"{job.handler} {job.payload}" for job in jobs) == [
+        *(f"mail {user}" for user in ["ada", "ada", "bob", "bob", "cy"]),
+        *(f"text {user}" for user in ["ada", "bob"]),
+    ]
+
+
+def test_equal_payloads_get_the_same_idempotency_key(dev: DevNode, queue: str) -> None:
+    job = App(dev.client).declare("job", dict[str, set[int]], queue=queue)
+    # 0 and 8 collide in a small set, which therefore keeps their order.
+    (first,) = job.enqueue_many([{"a": {0, 8}, "b": set()}], idempotency_key="key")
+    (second,) = job.enqueue_many([{"b": set(), "a": {8, 0}}], idempotency_key="key")
+    assert first.id == second.id
 
 
 @pytest.mark.parametrize("then", ["returns", "runs a step"])
@@ -401,6 +439,28 @@ def test_app_serves_a_declarative_workflow(dev: DevNode, queue: str) -> None:
     assert dev.client.get_run(run.id).output == "3.0"
 
 
+def test_worker_polls_the_queues_of_a_workflows_handlers(dev: DevNode, queue: str) -> None:
+    flow = Workflow(queue)
+    first = flow.step("first", handler=lambda job, lease: 1)
+    second = flow.step(
+        "second",
+        queue=queue,
+        payload=first.output(),
+        after=[first],
+        handler=lambda job, lease: job.payload + 1,
+    )
+    flow.output(second.output())
+    dev.client.put_workflow(flow)
+    worker = Worker(dev.client, {**flow.handlers}, poll_wait="100ms")
+    with ThreadPoolExecutor(1) as thread:
+        thread.submit(worker.run)
+        try:
+            run = dev.client.create_run(queue)
+            assert dev.client.wait_for_run(run.id, timeout="1m").output == 2
+        finally:
+            worker.stop("0s")
+
+
 def test_stuck_slot_is_reported_and_not_refilled(
     dev: DevNode, queue: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -581,6 +641,51 @@ def test_handler_ends_although_it_has_left_a_waiting_branch(
 
     job, _ = after_first_attempt(dev, queue, handler)
     assert job.state == ("succeeded" if catches else "failed")
+
+
+@pytest.mark.parametrize("kind", ["gather", "nested gather", "threads"])
+def test_branch_that_raises_after_the_suspension_fails_the_job(
+    dev: DevNode, queue: str, kind: str
+) -> None:
+    def check() -> None:
+        time.sleep(0.3)
+        raise OSError("no such user")
+
+    async def coroutine(ctx: AsyncContext, _: None) -> None:
+        branch = asyncio.to_thread(check)
+        await asyncio.gather(
+            ctx.wait("approved"), branch if kind == "gather" else asyncio.gather(branch)
+        )
+
+    def blocking(ctx: Context, _: None) -> None:
+        with ThreadPoolExecutor() as pool:
+            branches: list[Callable[[], object]] = [lambda: ctx.wait("approved"), check]
+            for future in as_completed(map(pool.submit, branches)):
+                future.result()
+
+    app = App()
+    job = app.declare("job", type(None), queue=queue, retry={"attempts": 2, "interval": "1ms"})
+    job.implement(blocking if kind == "threads" else coroutine)
+    with dev.serve(app), pytest.raises(JobFailed, match="no such user"):
+        job.enqueue(None).result(timeout="1m")
+
+
+def test_slow_cleanup_does_not_keep_waking_the_job(dev: DevNode, queue: str) -> None:
+    app = App()
+
+    @app.job(queue=queue)
+    def work(ctx: Context, _: None) -> None:
+        try:
+            with ThreadPoolExecutor() as pool:
+                pool.submit(ctx.sleep, "1h").result()
+        finally:
+            time.sleep(0.1)
+
+    with dev.serve(app):
+        job = work.enqueue(None)
+        # If each linger built on the last, this would time out.
+        dev.advance("2h")
+        job.result(timeout="1m")
 
 
 def test_suspension_waits_for_the_branches_of_a_task_group(dev: DevNode, queue: str) -> None:

@@ -1,4 +1,6 @@
 // The job framework: enqueues typed jobs, and runs their handlers on a `Worker`.
+import { queuesOf } from "./builder.js";
+import { deriveIdempotencyKeys } from "./bytes.js";
 import { Boomerang, type CallOptions, checkCall } from "./client.js";
 import { type Codec, applyCodec, applyCodecToAll, decodeNested } from "./codec.js";
 import { Attempt, type JobContext, type Submit, permanentFailure } from "./context.js";
@@ -71,7 +73,7 @@ export interface AppWorkerOptions extends WorkerOptions {
   queues?: string | readonly string[];
   /** Copies a handler's `console` output to its job's log. Works only in Node.js. Default: true. */
   captureConsole?: boolean;
-  /** Additional untyped handlers, such as those of a `Workflow`. Set `queues` to include theirs. */
+  /** Additional untyped handlers. Unless they are a `Workflow`'s, add their queues to `queues`. */
   handlers?: Record<string, Handler>;
 }
 
@@ -255,17 +257,25 @@ export class App {
   /**
    * Enqueues a job for each payload, in order. If a payload is invalid, nothing is sent. Rejects
    * with `EnqueueFailed` if the server rejects some of the jobs. See `Boomerang.createJobs`.
+   * A later call with the same `idempotencyKey` skips the payloads that this one has stored.
    */
   async enqueueMany<Payload, Result>(
     definition: JobDefinition<Payload, any, any, Result>,
     payloads: Iterable<NoInfer<Payload>>,
-    options: Omit<EnqueueOptions, "key" | "idempotencyKey"> & CallOptions = {},
+    options: Omit<EnqueueOptions, "key"> & CallOptions = {},
   ): Promise<JobHandle<Result>[]> {
-    const { key: _key, idempotencyKey: _idempotencyKey, ...names } = ENQUEUE_OPTIONS;
+    const { key: _key, ...names } = ENQUEUE_OPTIONS;
     const { signal, ...settings } = checkOptions(options, names, "signal");
+    const items = Array.from(payloads);
     const jobs = await Promise.all(
-      Array.from(payloads, (payload) => newJob(definition, payload, settings, typeError)),
+      items.map((payload) => newJob(definition, payload, settings, typeError)),
     );
+    if (options.idempotencyKey) {
+      // Unlike the jobs' payloads, these lack the schema's defaults, which may be random.
+      const texts = items.map((payload) => stringify([definition.name, payload], typeError));
+      const keys = await deriveIdempotencyKeys(options.idempotencyKey, texts);
+      jobs.forEach((job, index) => (job.idempotencyKey = keys[index]));
+    }
     const results = await this.#submit(jobs, (jobs) => this.client.createJobs(jobs, { signal }));
     const handles = results.map((result) =>
       result instanceof BoomerangError ? result : new JobHandle(this, definition, result),
@@ -354,6 +364,8 @@ export class App {
           ? scope.run({ log: lease.log }, () => run(lease as ActiveLease))
           : run(lease as ActiveLease);
     }
+    for (const handler of Object.values(untyped ?? {}))
+      for (const queue of queuesOf(handler) ?? []) queues.add(queue);
     const worker = new Worker(this.client, handlers, {
       ...workerOptions,
       queues: workerOptions.queues ?? [...queues],
@@ -413,7 +425,8 @@ export class App {
       if (loadFailure) throw loadFailure.error;
       const payload = await decode(options.payload, json, invalid("payload"));
       const result = await attempt.run(() => handler(attempt, payload));
-      return encode(options.result, result, invalid("result"));
+      // The handler has had its effects, and no reader with this schema would get an extra field.
+      return encode(options.result, result, invalid("result"), { dropsUnread: true });
     };
     if (!this.#executeMiddleware.length)
       return applyCodec(this.codec, "encode", await execute(json));

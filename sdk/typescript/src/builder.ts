@@ -165,6 +165,13 @@ const FAN_OUT_OPTIONS: NamesOf<FanOutOptions> = {
 };
 const COMPENSATION_OPTIONS: NamesOf<Compensation> = { ...FAN_OUT_OPTIONS, includeFailed: true };
 
+const stepQueues = new WeakMap<Handler, string[]>();
+
+/** The queues of the workflow steps that have this handler function, if there are any. */
+export function queuesOf(handler: Handler): string[] | undefined {
+  return stepQueues.get(handler);
+}
+
 function reference(source: string, path?: string): string {
   return `{{${path ? `${source}.${path}` : source}}}`;
 }
@@ -223,6 +230,8 @@ export class Workflow {
         `two steps have the handler name '${name}'; give one another id or originalId`,
       );
     }
+    if (typeof handler === "function")
+      stepQueues.set(handler, [...new Set(queuesOf(handler)).add(options.queue ?? "default")]);
     const serializedTemplates = Object.entries(templates ?? {}).map(([key, action]) => [
       key,
       this.#serializeStep(`${id}.${key}`, checkOptions(action, ACTION_OPTIONS)),

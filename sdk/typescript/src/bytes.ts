@@ -61,3 +61,19 @@ export function randomKey(): string {
   unusedKeys = unusedKeys.slice(KEY_CHARS);
   return slotWindow.prefix + key;
 }
+
+/**
+ * Returns a key for each text, from its digest and the number of equal texts before it. Its
+ * position would not do: a repeated call may have other texts, or another order.
+ */
+export async function deriveIdempotencyKeys(key: string, texts: string[]): Promise<string[]> {
+  const hashes = await Promise.all(
+    texts.map((text) => crypto.subtle.digest("SHA-256", ENCODER.encode(text))),
+  );
+  const counts = new Map<string, number>();
+  return hashes.map((hash) => {
+    const digest = toBase64(new Uint8Array(hash, 0, KEY_BYTES));
+    counts.set(digest, (counts.get(digest) ?? 0) + 1);
+    return `${key}:${digest}:${counts.get(digest)}`;
+  });
+}

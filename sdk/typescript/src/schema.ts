@@ -81,28 +81,36 @@ export function decode<Output>(
 export function toJson(value: unknown, reject: Rejection): unknown {
   if (value === undefined) return value;
   const json: unknown = JSON.parse(stringify(value, reject));
-  compare(value, json, [], reject, () => {});
+  compare(value, json, [], reject);
   return json;
 }
 
 /**
  * Returns the JSON to send, after checking what its receiver will get. The schema must restore each
- * part that is not JSON, and must not ignore a field. It may add defaults and transform the rest.
+ * part that is not JSON. It may add defaults and transform the rest. A field that it ignores is an
+ * error, or is removed if `dropsUnread` is set.
  */
 export async function encode(
   schema: Schema | undefined,
   value: unknown,
   reject: Rejection,
+  { dropsUnread = false } = {},
 ): Promise<unknown> {
   if (!schema) return toJson(value, reject);
   const text = stringify(value, reject);
   const received = await decode(schema, JSON.parse(text), reject, value === undefined);
-  const missing: Path[] = [];
-  if (value !== undefined) compare(value, received, [], reject, (path) => missing.push(path));
-  const ignored = missing.length ? await findUnread(schema, JSON.parse(text), missing) : undefined;
-  if (!ignored) return withDefaults(schema, text, received);
-  const message = "the schema would drop this field; declare it or remove it";
-  throw reject(describe({ message, path: ignored }));
+  const missing = new Map<Path, unknown>();
+  if (value !== undefined) compare(value, received, [], reject, missing);
+  if (!missing.size) return withDefaults(schema, text, received);
+  const unread = await findUnread(schema, JSON.parse(text), [...missing.keys()]);
+  const json: unknown = JSON.parse(text);
+  for (const [path, part] of missing) {
+    const message = "the schema would drop this field; declare it or remove it";
+    if (!unread.has(path)) compare(part, undefined, path, reject);
+    else if (dropsUnread) delete holderOf(json, path)[path.at(-1)!];
+    else throw reject(describe({ message, path }));
+  }
+  return withDefaults(schema, JSON.stringify(json), received);
 }
 
 /**
@@ -119,7 +127,7 @@ async function withDefaults(schema: Schema, text: string, received: unknown): Pr
     const completed = stringify(json, (problem) => new Error(problem));
     const again = await schema["~standard"].validate(JSON.parse(completed));
     const isSame = !again.issues && isEqual(again.value, received);
-    if (isSame && !(await findUnread(schema, JSON.parse(completed), added)))
+    if (isSame && !(await findUnread(schema, JSON.parse(completed), added)).size)
       return JSON.parse(completed);
   } catch {
     // The added fields are the output of a transformation.
@@ -154,15 +162,15 @@ export function stringify(value: unknown, reject: Rejection): string {
 }
 
 /**
- * Throws if a part of `sent` is not JSON and differs in `received`. Calls `onMissing` for each
- * field that `received` lacks. An `undefined` field counts as absent.
+ * Throws if a part of `sent` is not JSON and differs in `received`. If `missing` is given, it
+ * gets the fields that `received` lacks, unchecked. An `undefined` field counts as absent.
  */
 function compare(
   sent: any,
   received: any,
   path: Path,
   reject: Rejection,
-  onMissing: (path: Path) => void,
+  missing?: Map<Path, unknown>,
 ): void {
   const fail = (message: string) => reject(describe({ message, path }));
   const type = typeOf(sent);
@@ -180,9 +188,14 @@ function compare(
       if (typeof name !== (type === "array" ? "number" : "string"))
         throw fail("JSON has no such property");
       if (/\p{Surrogate}/u.test(name as string)) throw fail("the name has an unpaired surrogate");
-      if (type === "object" && typeOf(received) === type && !Object.hasOwn(received, name))
-        onMissing([...path]);
-      compare(sent[name], received?.[name], path, reject, onMissing);
+      if (
+        missing &&
+        type === "object" &&
+        typeOf(received) === type &&
+        !Object.hasOwn(received, name)
+      )
+        missing.set([...path], sent[name]);
+      else compare(sent[name], received?.[name], path, reject, missing);
       path.pop();
     }
   } else if (type !== "boolean" && type !== "null" && !isEqual(sent, received)) {
@@ -221,17 +234,22 @@ export function isEqual(a: any, b: any): boolean {
   );
 }
 
-/** Returns the first field that the schema does not read. One that it renames is read. */
-async function findUnread(schema: Schema, json: any, paths: Path[]): Promise<Path | undefined> {
+/** Returns the object that has the field at `path`. */
+function holderOf(json: any, path: Path): any {
+  return path.slice(0, -1).reduce((value, name) => value[name], json);
+}
+
+/** Returns the fields that the schema does not read. One that it renames is read. */
+async function findUnread(schema: Schema, json: any, paths: Path[]): Promise<Set<Path>> {
   const unread = new Set(paths);
   for (const path of paths) {
-    const holder = path.slice(0, -1).reduce((value, name) => value[name], json);
+    const holder = holderOf(json, path);
     const value: unknown = holder[path.at(-1)!];
     const get = () => (unread.delete(path), value);
     Object.defineProperty(holder, path.at(-1)!, { get, set() {}, enumerable: true });
   }
   await schema["~standard"].validate(json);
-  return [...unread][0];
+  return unread;
 }
 
 function findUnsafeNumber(json: any): Path | undefined {

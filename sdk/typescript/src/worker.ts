@@ -5,6 +5,7 @@
 // when the queues could not fill every slot. With `prefetch`, it claims more jobs than it has
 // slots, and a `PrefetchQueue` starts them.
 import { Batcher, jsonArray } from "./batcher.js";
+import { queuesOf } from "./builder.js";
 import { randomKey, utf8Length } from "./bytes.js";
 import { type Boomerang, NODES, SEND } from "./client.js";
 import { CodecError } from "./codec.js";
@@ -80,7 +81,10 @@ export const PREPARE = Symbol("prepare");
 export const REGISTERED = Symbol("registered");
 
 export interface WorkerOptions {
-  /** 1 to 32 queue names, in order of preference. Default: `default`. */
+  /**
+   * 1 to 32 queue names, in order of preference. Default: the queues of a `Workflow`'s handlers,
+   * and `default` for any other.
+   */
   queues?: string | readonly string[];
   /** Maximum number of jobs that run concurrently. Default: 1. */
   concurrency?: number;
@@ -134,6 +138,11 @@ export const WORKER_OPTIONS = {
   logger: true,
 } as const;
 
+function defaultQueues(handlers: Record<string, Handler>): string[] {
+  const queues = Object.values(handlers).flatMap((handler) => queuesOf(handler) ?? "default");
+  return queues.length ? [...new Set(queues)] : ["default"];
+}
+
 /** Leases jobs from queues and runs a handler for each. */
 export class Worker {
   readonly id: string;
@@ -177,7 +186,7 @@ export class Worker {
   constructor(client: Boomerang, handlers: Record<string, Handler>, options: WorkerOptions = {}) {
     checkOptions(options, WORKER_OPTIONS);
     const {
-      queues = "default",
+      queues = defaultQueues(handlers),
       concurrency: slots = 1,
       prefetch = 0,
       capacity = {},

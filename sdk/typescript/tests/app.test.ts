@@ -15,6 +15,8 @@ import {
   JobFailed,
   JobFailure,
   ResultTimeout,
+  Worker,
+  Workflow,
   defineJob,
 } from "../src/node/index.js";
 import { startTestNode } from "../src/node/testing.js";
@@ -95,6 +97,61 @@ test("options override defaults, and a handle works by key", async (t) => {
   await assert.rejects(first.result(), JobFailed);
 });
 
+test("a repeated step enqueues each payload once", async (t) => {
+  const { app, queue, run } = setUp(t);
+  const payload = z.object({ to: z.string(), token: z.number().default(Math.random) });
+  const mail = defineJob("mail", { queue: `${queue}-out`, payload });
+  const text = defineJob("text", { queue: `${queue}-out`, payload });
+  // The second run of the step finds other users, in another order.
+  const runs = [
+    ["ada", "bob", "bob"],
+    ["bob", "cy", "ada", "bob"],
+  ];
+  const job = await run((ctx) =>
+    ctx.step("notify", async () => {
+      const users = runs.shift()!.map((to) => ({ to }));
+      await app.enqueueMany(mail, users, { idempotencyKey: ctx.job.id });
+      await app.enqueueMany(text, users.slice(0, 1), { idempotencyKey: ctx.job.id });
+      if (runs.length) throw new Error("interrupted");
+    }),
+  );
+  await job.result();
+  await app.enqueueMany(mail, [{ to: "ada" }], { idempotencyKey: "another" });
+  const sent: string[] = [];
+  for await (const { id, handler } of node.client.listJobs({ queue: `${queue}-out` }))
+    sent.push(`${handler} ${payload.parse((await node.client.getJob(id)).payload).to}`);
+  assert.equal(
+    sent.sort().join(", "),
+    "mail ada, mail ada, mail bob, mail bob, mail cy, text ada, text bob",
+  );
+});
+
+test("a worker polls the queues of a workflow's handlers", async (t) => {
+  for (const hasApp of [false, true]) {
+    const { app, queue, start } = setUp(t);
+    const flow = new Workflow(queue);
+    const first = flow.step("first", { handler: () => 1 });
+    flow.output(
+      flow.step("second", { queue: `${queue}-flow`, after: [first], handler: () => 2 }).output(),
+    );
+    await node.client.putWorkflow(flow);
+    if (hasApp) {
+      app.job(defineJob("other", { queue }), () => {});
+      await start({ handlers: flow.handlers });
+    } else {
+      const worker = new Worker(
+        node.client,
+        { ...flow.handlers },
+        { pollWait: "50ms", logger() {} },
+      );
+      const ended = worker.run();
+      t.after(() => (worker.stop("0s"), ended));
+    }
+    const { id } = await node.client.createRun({ workflow: queue });
+    assert.equal((await node.client.waitForRun(id, { timeout: "1m" })).output, 2);
+  }
+});
+
 test("concurrent branches get as far as they can before the job is suspended", async (t) => {
   const { app, queue, entries, run } = setUp(t);
   const double = defineJob<number, number>("double", { queue });
@@ -145,6 +202,12 @@ test("a branch that is late for the suspension wakes the job", async (t) => {
   reachStep();
   await eventually(async () => (await job.get()).stepCount === 2);
   await job.cancel();
+});
+
+test("a branch that throws after the suspension fails the job", async (t) => {
+  const check = () => delay(300).then(() => Promise.reject(new Error("no such user")));
+  const job = await setUp(t).run(({ wait }) => Promise.all([wait("never"), check()]));
+  await assert.rejects(job.result({ timeout: "1m" }), /no such user/);
 });
 
 test("a late branch wakes a job whose step waits for its retry", async (t) => {

@@ -225,6 +225,34 @@ test("after its schema is corrected, a step does not repeat its effect", async (
   assert.deepEqual(await job.result(), { id: 1, fee: 2 });
 });
 
+test("a job's result loses the fields that its schema strips", async (t) => {
+  const { app, queue, run } = setUp(t);
+  const line = z.object({ euros: z.int() }).transform(({ euros }) => ({ cents: 100 * euros }));
+  const older = z.object({ id: z.int(), lines: z.array(line) });
+  const row = { id: 1, fee: 2, created: new Date(), lines: [{ euros: 3, secret: "a" }] };
+  const child = defineJob("child", { queue, result: older.extend({ fee: z.int() }) });
+  app.job(child, () => row);
+  const job = await run(({ call }) =>
+    call(defineJob("child", { queue, result: older }), undefined),
+  );
+  assert.deepEqual(await job.result(), { id: 1, lines: [{ cents: 300 }] });
+  for await (const { result } of node.client.listJobSteps(job.id))
+    assert.deepEqual(result, { id: 1, fee: 2, lines: [{ euros: 3 }] });
+  assert.equal(row.lines[0]!.secret, "a");
+});
+
+test("a field that a schema renames must be JSON, even in a job's result", async (t) => {
+  const { app, queue, start } = setUp(t);
+  const result = z.object({ a: z.any() }).transform(({ a }) => ({ b: a }));
+  const job = defineJob("job", { queue, result });
+  app.job(job, () => ({ a: new Map([[1, 2]]) }));
+  await start();
+  await assert.rejects(
+    (await app.enqueue(job, undefined)).result(),
+    failsAtOnce(/a: an instance of Map/),
+  );
+});
+
 test("a schema that accepts undefined receives it, and still refuses null", async (t) => {
   const optional = z.string().optional();
   const schemas: Schema[] = [z.void(), optional, optional.refine(async () => true)];

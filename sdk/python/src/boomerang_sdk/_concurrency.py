@@ -108,6 +108,15 @@ class Runtime:
         return False
 
     @staticmethod
+    def on_branch_error(
+        variable: contextvars.ContextVar[Any], value: object, callback: Callable[[], None]
+    ) -> None:
+        """Calls `callback` when an awaited task, in which `variable` is `value`, raises an error.
+
+        The blocking version does nothing, because it cannot find the futures of a thread pool.
+        """
+
+    @staticmethod
     def resolve(value: Any) -> Any:
         """Returns the result of a function that may be either blocking or a coroutine function."""
         return asyncio.run(value) if inspect.iscoroutine(value) else value
@@ -157,6 +166,20 @@ class AsyncRuntime:
             for task in getattr(group, "_tasks", ())
             if task is not asyncio.current_task()
         )
+
+    @staticmethod
+    def on_branch_error(
+        variable: contextvars.ContextVar[Any], value: object, callback: Callable[[], None]
+    ) -> None:
+        def check(task: asyncio.Task[Any]) -> None:
+            if not task.cancelled() and isinstance(task.exception(), Exception):
+                callback()
+
+        for task in asyncio.all_tasks():
+            if task.get_context().get(variable) is value:
+                graph = asyncio.capture_call_graph(task, limit=0)
+                if graph and graph.awaited_by:
+                    task.add_done_callback(check)
 
     @staticmethod
     async def resolve(value: Any) -> Any:

@@ -9,8 +9,8 @@ handler, or a thread or task that it starts. Two rules of docs/reference/job-ste
   the failure: it recorded another step after seeing it. So a branch sees a failure only once no
   other step runs or waits for its retry, and the failures that end the job are recorded again,
   which reopens them.
-- A branch that reaches a step after the suspension wakes the job and raises its `linger`: how long
-  later attempts stay idle before they suspend.
+- A branch that reaches a step or fails after the suspension wakes the job and raises its `linger`:
+  how long later attempts stay idle before they suspend.
 """
 
 from __future__ import annotations
@@ -82,6 +82,8 @@ _BRANCH_QUIET_SECONDS = 0.05
 # On a test node, how long a slow branch has to reach its stored steps.
 _REPLAY_LINGER_SECONDS = 3.0
 _LINGER_MARGIN_SECONDS = 0.25
+# A handler that takes longer to pass on a thread's suspension has probably waited for another.
+_PROMPT_RETURN_SECONDS = 0.01
 # How long a suspension waits for the branches of a `TaskGroup`, which it would cancel.
 _SIBLING_WAIT_SECONDS = 10.0
 # Keeps a hedged request from ending a step that the handler has seen as pending.
@@ -218,6 +220,8 @@ class Context(Steps):
         # 0 until a branch gets `_suspension`.
         self._suspended_at = 0.0
         self._suspended_tasks: set[object] = set()
+        # When a branch last left a step, or got `_suspension`.
+        self._active_at = 0.0
         self._handler_task = Runtime.current_task()
         # Once the handler has ended, any further error comes from its middleware.
         self._has_returned = False
@@ -681,6 +685,7 @@ class Context(Steps):
     def _leave_step(self) -> None:
         with self._state:
             self._active_steps -= 1
+            self._active_at = monotonic()
             self._progress_count += 1
 
     def _check(self) -> None:
@@ -704,6 +709,21 @@ class Context(Steps):
         seconds = 4 * lateness + _LINGER_MARGIN_SECONDS
         if lateness > _BRANCH_QUIET_SECONDS:
             seconds += 2 * self._linger
+        self._request_linger(seconds)
+
+    def _wake_for_late_error(self) -> None:
+        """`gather` has passed on the suspension, and so drops the error of another branch."""
+        if not (self._ending or self.stopped):
+            self._request_wakeup()
+
+    def _wake_for_slow_thread(self) -> None:
+        """The suspension may hide the error of a thread that the handler has waited for."""
+        # The delay may also be the handler's cleanup, so this linger does not build on the last.
+        lateness = monotonic() - self._active_at
+        if lateness > _PROMPT_RETURN_SECONDS and not self._lease._wakeup:
+            self._request_linger(4 * lateness + _LINGER_MARGIN_SECONDS)
+
+    def _request_linger(self, seconds: float) -> None:
         linger = timedelta(seconds=seconds)
         self._lease._wakeup = {"linger": duration_to_wire(linger, "linger")}
         self._suspension.report[1].update(self._lease._wakeup)
@@ -735,9 +755,14 @@ class Context(Steps):
         self._until_all_wait(linger)
         with self._state:
             self._check()
-            if not self._is_closed:
-                self._suspended_at = self._suspended_at or monotonic()
-            self._suspended_tasks.add(Runtime.current_task())
+            task = Runtime.current_task()
+            self._active_at = monotonic()
+            if not (self._is_closed or self._suspended_at):
+                self._suspended_at = self._active_at
+                if task != self._handler_task:
+                    # Only this attempt's tasks write to its log.
+                    Runtime.on_branch_error(job_log, self._log, self._wake_for_late_error)
+            self._suspended_tasks.add(task)
         raise self._suspension
 
     def _follows_unseen_failure(self, order: tuple[int, int]) -> bool:
@@ -872,6 +897,8 @@ class Context(Steps):
             has_result = error is None and self._step_error is None
             if is_late and (has_result or isinstance(error, Exception)):
                 self._request_wakeup()
+            elif is_late and Runtime.BRANCHES_SHARE_THREADS:
+                self._wake_for_slow_thread()
             error = self._suspension if self._step_error is None else self._step_error
         error = self._step_error if error is None else error
         if isinstance(error, Suspended) or (error is None and self._active_steps):

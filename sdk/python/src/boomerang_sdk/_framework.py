@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import hashlib
+import json
 import logging
 import os
+from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextvars import ContextVar
 from dataclasses import dataclass
@@ -21,7 +24,7 @@ from ._output import JobFailure
 from ._retries import log
 from ._times import Duration, Instant
 from .errors import BoomerangError
-from .models import Job, OnConflict, Resources, Retry
+from .models import Job, NewJob, OnConflict, Resources, Retry
 
 T = TypeVar("T")
 
@@ -161,6 +164,19 @@ class EnqueueFailed(BoomerangError):
         )
         self.results = results
         """A handle or a `BoomerangError` for each payload, in input order."""
+
+
+def derive_idempotency_keys(key: str, jobs: list[NewJob]) -> None:
+    """Gives each job its own key, from its handler, its payload and the equal payloads before it.
+
+    Its position would not do: a repeated call may have other payloads, or another order.
+    """
+    counts: Counter[str] = Counter()
+    for job in jobs:
+        text = json.dumps([job.get("handler"), job.get("payload")], sort_keys=True)
+        digest = hashlib.sha256(text.encode()).hexdigest()[:32]
+        counts[digest] += 1
+        job["idempotency_key"] = f"{key}:{digest}:{counts[digest]}"
 
 
 def first_error(error: BaseException) -> BaseException:

@@ -19,7 +19,15 @@ from typing import (
 
 from . import _values
 from ._bridge import AsyncBridge, chain
-from ._framework import Codec, EnqueueFailed, EnqueueOptions, JobFailed, JsonValue, SignalDefinition
+from ._framework import (
+    Codec,
+    EnqueueFailed,
+    EnqueueOptions,
+    JobFailed,
+    JsonValue,
+    SignalDefinition,
+    derive_idempotency_keys,
+)
 from ._requests import check_options
 from ._times import Duration
 from .errors import BoomerangError
@@ -110,19 +118,22 @@ class AsyncJobCalls(Generic[P, R]):
     async def enqueue_many_async(
         self, payloads: Iterable[P], **options: Unpack[EnqueueOptions]
     ) -> list[JobHandle[R]]:
-        """Creates a job for each payload, in batches. Raises `EnqueueFailed` if some fail."""
+        """Creates a job for each payload, in batches. Raises `EnqueueFailed` if some fail.
+
+        A later call with the same `idempotency_key` skips the payloads that this one has stored.
+        """
         check_options(options, EnqueueOptions)
-        if "key" in options or "idempotency_key" in options:
+        if "key" in options:
             raise TypeError(
                 "enqueue_many would give all jobs one key: "
                 "declare key as a function of the payload, or use enqueue"
             )
         job = cast("JobDefinition[P, R]", self)
-        created = await submit_async(
-            job._app,
-            [job._new_job(payload, options) for payload in payloads],
-            AsyncBridge.client(job._app.client).create_jobs,
-        )
+        jobs = [job._new_job(payload, options) for payload in payloads]
+        if key := options.get("idempotency_key"):
+            derive_idempotency_keys(key, jobs)
+        client = AsyncBridge.client(job._app.client)
+        created = await submit_async(job._app, jobs, client.create_jobs)
         results = [job._created(item) if isinstance(item, Created) else item for item in created]
         if errors := [result for result in results if isinstance(result, BoomerangError)]:
             raise EnqueueFailed(results, errors)

@@ -350,6 +350,9 @@ def _sequence(kind: type, members: list[Converter], is_fixed: bool) -> Converter
         _expect(value, (list, tuple, set, frozenset), kind.__name__)
         if is_fixed and len(value) != len(converters):
             raise ValidationError(f"expected {len(converters)} items, got {len(value)}")
+        # Equal sets must have the same JSON, from which `enqueue_many` derives idempotency keys.
+        if isinstance(value, (set, frozenset)):
+            value = SortedSet(value)
         return [
             at(f"[{index}]", converters[index if is_fixed else 0], item)
             for index, item in enumerate(value)

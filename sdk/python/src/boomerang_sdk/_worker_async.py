@@ -46,6 +46,7 @@ from ._requests import BATCH_BYTES_MAX, encode, resource_path
 from ._retries import RETRYABLE, Claim, backoff, log
 from ._times import Duration, duration_to_wire, to_seconds
 from ._upkeep_async import LogUploads, Upkeep
+from .builder import _queues_of
 from .errors import BoomerangError, Conflict, InvalidRequest, NotFound, Unauthorized
 from .models import Job, Resources
 
@@ -98,7 +99,7 @@ class AsyncWorker:
         client: AsyncBoomerang,
         handlers: Mapping[str, Callable[[Job, AsyncLease], Any]],
         *,
-        queues: str | Sequence[str] = "default",
+        queues: str | Sequence[str] | None = None,
         concurrency: int = 1,
         prefetch: int = 0,
         id: str | None = None,
@@ -111,7 +112,8 @@ class AsyncWorker:
         """
         handlers: functions by handler name. The name `""` handles jobs that specify no handler.
             The worker gets no other jobs.
-        queues: 1 to 32 queue names, in order of preference.
+        queues: 1 to 32 queue names, in order of preference. Default: the queues of a `Workflow`'s
+            handlers, and `default` for any other.
         concurrency: maximum number of jobs that run at once.
         prefetch: how many more jobs to claim, so that the next can start without waiting for the
             server. It helps with jobs of a few milliseconds. A job that cannot start within a
@@ -141,6 +143,8 @@ class AsyncWorker:
         self._client = client
         self._concurrency = concurrency
         self._handlers = dict(handlers)
+        if queues is None:
+            queues = _queues_of(handlers.values())
         self._queues = [queues] if isinstance(queues, str) else list(queues)
         handlers_bytes = sum(len(name.encode()) + 8 for name in handlers)
         profile = {

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import (
     TYPE_CHECKING,
     Any,
@@ -110,6 +111,17 @@ class WorkflowOptions(TypedDict, total=False):
     """Time limit for a whole run."""
 
 
+class _QueueHandler(partial[Any]):
+    """A step's handler function, with the queue that a worker must poll for it."""
+
+    queue: str
+
+
+def _queues_of(handlers: Iterable[object]) -> list[str]:
+    queues = (each.queue if isinstance(each, _QueueHandler) else "default" for each in handlers)
+    return list(dict.fromkeys(queues)) or ["default"]
+
+
 def _reference(source: str, path: str) -> str:
     return "{{" + (f"{source}.{path}" if path else source) + "}}"
 
@@ -137,6 +149,7 @@ class Workflow:
         """The definition as JSON, as it is sent to the server."""
         self.handlers: dict[str, Callable[..., Any]] = {}
         """The steps' handler functions, keyed by `WORKFLOW.STEP`. Pass them to a `Worker`."""
+        self._functions: dict[str, Callable[..., Any]] = {}
 
     def input(self, path: str = "") -> str:
         """Returns a reference to the run's input, or to a path in it."""
@@ -171,9 +184,14 @@ class Workflow:
             wire["compensate"] = self._step_to_wire(f"{id}.compensate", wire["compensate"])
         if callable(wire.get("handler")):
             name = f"{self.name}.{id}"
-            if self.handlers.setdefault(name, wire["handler"]) != wire["handler"]:
+            if self._functions.setdefault(name, wire["handler"]) != wire["handler"]:
                 raise ValueError(
                     f"two steps have the handler name {name!r}; give one another id or original_id"
                 )
+            handler = wire["handler"]
+            if "queue" in wire:
+                handler = _QueueHandler(handler)
+                handler.queue = wire["queue"]
+            self.handlers[name] = handler
             wire["handler"] = name
         return wire
