@@ -249,22 +249,27 @@ pub(super) fn pluralize(count: u64, noun: &str) -> String {
     if count == 1 { format!("1 {noun}") } else { format!("{count} {noun}s") }
 }
 
-/// Compares the range after `previous`. The result counts the rows of both.
-async fn verify_next_range(
+/// Compares the range after `previous`, or else the first one. The result counts the rows of both.
+async fn verify_range(
     client: &Client,
-    previous: &ReplicaComparison,
+    group: u32,
+    previous: Option<&ReplicaComparison>,
 ) -> Result<ReplicaComparison, ClientError> {
     const RETRIES_MAX: u32 = 10;
-    let mut verdict = client.verify_group(previous.group, &previous.next).await?;
-    // A leader change must not waste the ranges that were equal.
+    let from = previous.map_or("", |previous| &previous.next);
+    let mut verdict = client.verify_group(group, from).await?;
     for _ in 0..RETRIES_MAX {
-        if [EQUAL, DIFFERENT].contains(&verdict_text(&verdict).as_str()) {
+        // Leadership also moves in a healthy cluster, and then no replica has been asked. A replica
+        // that does not respond gets more time only if it has responded for earlier ranges.
+        let is_compared = [EQUAL, DIFFERENT].contains(&verdict_text(&verdict).as_str());
+        if is_compared || (previous.is_none() && verdict.failed.is_empty()) {
             break;
         }
         tokio::time::sleep(POLL_INTERVAL).await;
-        verdict = client.verify_group(previous.group, &previous.next).await?;
+        verdict = client.verify_group(group, from).await?;
     }
-    verdict.replicas.iter_mut().for_each(|replica| replica.rows += compared_rows(previous));
+    let earlier_rows = previous.map_or(0, compared_rows);
+    verdict.replicas.iter_mut().for_each(|replica| replica.rows += earlier_rows);
     Ok(verdict)
 }
 
@@ -283,7 +288,7 @@ async fn verify_groups(
     let mut verdicts = Vec::new();
     for group in groups {
         progress.count(verdicts.len() as u64, None, "shards started");
-        verdicts.push(client.verify_group(group.group, "").await?);
+        verdicts.push(verify_range(client, group.group, None).await?);
     }
     let size_left = |verdicts: &[ReplicaComparison]| -> u64 {
         let unfinished = verdicts.iter().filter(|verdict| !verdict.next.is_empty());
@@ -292,7 +297,8 @@ async fn verify_groups(
     let total = size_left(&verdicts);
     for index in 0..verdicts.len() {
         while !verdicts[index].next.is_empty() {
-            verdicts[index] = verify_next_range(client, &verdicts[index]).await?;
+            verdicts[index] =
+                verify_range(client, groups[index].group, Some(&verdicts[index])).await?;
             let rows = HumanCount(verdicts.iter().map(compared_rows).sum());
             let done = total.saturating_sub(size_left(&verdicts));
             progress.update(done, Some(total), format_args!("{rows} rows"));
@@ -859,6 +865,7 @@ mod tests {
         let address = fake.address();
         let polls = AtomicU32::new(0);
         let status_polls = AtomicU32::new(0);
+        let comparisons = AtomicU32::new(0);
         fake.serve(move |request| {
             if let Payload::UpgradeClusterRequest(proto::UpgradeClusterRequest {
                 dry_run, ..
@@ -904,6 +911,11 @@ mod tests {
                 }
                 Action::Groups(_) => {
                     response(Some(Body::Groups(RaftGroups { groups: vec![group()] })))
+                }
+                Action::Verify(_) if comparisons.fetch_add(1, Ordering::Relaxed) == 0 => {
+                    let failed = "the shard has no leader".into();
+                    let verdict = ReplicaComparison { group: 4, failed, ..Default::default() };
+                    response(Some(Body::Verdict(verdict)))
                 }
                 Action::Verify(args) => {
                     assert_eq!(args.group, 4);
