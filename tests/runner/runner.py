@@ -41,6 +41,7 @@ STOP_SECONDS = 30
 NOTE = re.compile(r"(\btiming: .+ \(goal .+\) (?:met|missed)|^ *(?:BROKEN|LATE|UNTESTED)  .+?)\s*$", re.M)
 PANIC = re.compile(r"^ *(thread '.+ panicked at .+)\n *(.*)", re.M)
 FAILURES_MAX = 10
+LAST_LINES = 25
 TARGET = Path(os.environ.get("CARGO_TARGET_DIR", "target"))
 LOGS = TARGET / "suites"
 # One line of JSON for each suite that a tier has run.
@@ -189,6 +190,8 @@ class Step:
             suite.reason = f"see {suite.log}"
             suite.notes += [f"failed: {name}" for name in flaky.failed_tests(output)[:FAILURES_MAX]]
             suite.notes += [f"{place} {text:.500}" for place, text in PANIC.findall(output)[:FAILURES_MAX]]
+            # Often only the summary of a CI run is kept, so it must say what went wrong.
+            suite.notes = suite.notes or [f"| {line:.300}" for line in output.splitlines()[-LAST_LINES:]]
         suite.notes += self.printed_notes()
         self.record()
         print(f"== {suite.name}: {suite.result} after {suite.seconds:.0f} s")
