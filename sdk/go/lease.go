@@ -512,14 +512,17 @@ func (l *Lease) heartbeat() error {
 	}
 	l.mu.Unlock()
 	if response.Cancel {
-		l.stopOnRequest()
+		l.stopOnRequest(response.TimedOut)
 	}
 	return nil
 }
 
 // stopOnRequest handles Cancel in a response.
-func (l *Lease) stopOnRequest() {
-	// The node also sets Cancel after a timeout. The first cause wins.
+func (l *Lease) stopOnRequest(timedOut bool) {
+	// The node's timeout starts before ours. The first cause wins.
+	if timedOut {
+		l.stop(ErrJobTimeout)
+	}
 	l.stopIfDue()
 	l.stop(ErrJobCancelled)
 }

@@ -1464,6 +1464,7 @@ type wireLeaseExtended struct {
 	ValidForMS int64     `json:"valid_for_ms"`
 	LeaseUntil time.Time `json:"lease_until"`
 	Cancel     bool      `json:"cancel"`
+	TimedOut   bool      `json:"timed_out"`
 }
 
 type wireLeaseHeartbeat struct {

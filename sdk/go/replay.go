@@ -762,7 +762,7 @@ func (l *Lease) record(open []*openStep, steps []*JobStep) error {
 			return err
 		}
 		if response.Cancel {
-			l.stopOnRequest()
+			l.stopOnRequest(response.TimedOut)
 		}
 		for i, step := range response.Steps {
 			steps[open[i].index] = step
@@ -807,9 +807,10 @@ type stepRequest struct {
 func (r *stepRequest) size() int { return r.bytes + 128 }
 
 type stepResponse struct {
-	Steps   []*JobStep
-	Cancel  bool
-	Problem *Problem
+	Steps    []*JobStep
+	Cancel   bool
+	TimedOut bool `json:"timed_out"`
+	Problem  *Problem
 }
 
 // sendStepBatch sends the requests of several steps or jobs, in one attempt.

@@ -112,6 +112,29 @@ func TestCancelledRunGivesGraceThenReleases(t *testing.T) {
 	equal(t, must(client.GetJob(t.Context(), ids[0])).LastAttempt.State, JobAttemptStateReleased)
 }
 
+func TestTimeoutThatNodeSeesFirstIsNoCancellation(t *testing.T) {
+	const timeout = 2 * time.Second
+	delayPolls := func(r *http.Request, send func() (*http.Response, error)) (*http.Response, error) {
+		response, err := send()
+		if path.Base(r.URL.Path) == "poll" {
+			time.Sleep(timeout)
+		}
+		return response, err
+	}
+	causes := make(chan error, 1)
+	handler := func(ctx context.Context, _ *Job, lease *Lease) (any, error) {
+		// Progress causes a heartbeat.
+		check(lease.Progress(1))
+		<-ctx.Done()
+		causes <- context.Cause(ctx)
+		return nil, ctx.Err()
+	}
+	client := newClient(t, Config{HTTPClient: intercept(delayPolls)})
+	job := NewJob{Timeout: timeout, Retry: &Retry{Attempts: 1}}
+	startWorker(t, client, WorkerConfig{}, handler, job)
+	equal(t, <-causes, ErrJobTimeout)
+}
+
 func TestMisbehavingHandlerFailsOnlyItsJob(t *testing.T) {
 	client := newClient(t, Config{})
 	// Each job's name is also part of the error that it must end with.

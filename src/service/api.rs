@@ -32,7 +32,7 @@ use crate::routing::erased::{Forwardable, typed};
 use crate::routing::{leader, once};
 use crate::scan::Part;
 use crate::spans::RequestSpan;
-use crate::{Service, feed, handlers, jobs, targets, workflows};
+use crate::{Service, cancel_targets, feed, handlers, jobs, targets, workflows};
 
 pub use crate::handlers::response_bytes_max;
 pub use crate::routing::once::with_request_id;
@@ -107,11 +107,7 @@ pub fn rejection(payload: &Payload, problem: Problem) -> Payload {
 
 /// Authorizes and validates a request. If it is forwarded, the receiving node does not repeat these
 /// checks.
-pub(crate) fn check(
-    service: &Service,
-    session: &Session,
-    request: &Payload,
-) -> Result<(), Problem> {
+pub fn check(service: &Service, session: &Session, request: &Payload) -> Result<(), Problem> {
     session.caller.check(operation(request).ok_or_else(|| not_a_request(request))?.permission)?;
     handlers::validate(&service.node, session, request)
 }
@@ -358,5 +354,13 @@ impl Executor for Service {
         request: peer::RecordOutcomeRequest,
     ) -> Pending<peer::RecordOutcomeResponse> {
         Box::pin(async move { once::record_outcome(&self.node, &session, request).await })
+    }
+
+    fn remember_target(
+        self: Arc<Self>,
+        session: Arc<Session>,
+        request: peer::RememberTargetRequest,
+    ) -> Pending<peer::RememberTargetResponse> {
+        Box::pin(async move { cancel_targets::remember(&self, &session, request).await })
     }
 }

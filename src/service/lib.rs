@@ -12,7 +12,8 @@
 //! ```text
 //!   entry points:    api, peer, flags
 //!   handler table:   handlers, call
-//!   across features: advance, bulk, dead_letters, events, metrics, schedules, search, targets
+//!   across features: advance, bulk, cancel_targets, dead_letters, events, metrics, schedules,
+//!                    search, targets
 //!   features:        admin, backup, feed, workflows
 //!   scheduling:      tasks
 //!   queues:          jobs
@@ -35,6 +36,7 @@ pub mod auth;
 mod backup;
 mod bulk;
 mod call;
+pub mod cancel_targets;
 mod common;
 mod dead_letters;
 mod events;

@@ -142,6 +142,9 @@ impl PeerHandler {
             Request::Partition(request) => prepare(request, node, session, Response::Partition),
             Request::PlaceRun(request) => prepare(request, node, session, Response::PlaceRun),
             Request::Notify(request) => prepare(request, node, session, Response::Notify),
+            Request::RememberTarget(request) => {
+                prepare(request, node, session, Response::RememberTarget)
+            }
             Request::RecordOutcome(request) => {
                 prepare(request, node, session, Response::RecordOutcome)
             }

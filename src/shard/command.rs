@@ -85,6 +85,7 @@ impl Batch {
 /// Request IDs
 ///   BeginRequest     Done, Answered, Exists
 ///   EndRequest       Done, Exists
+///   RememberTarget   Target
 /// The progress of a task
 ///   Settle, SettleOverdue, Notify, Wake, CatchUp, Detach, Postpone, Wait        Settled, Stale
 ///   Review, Replan                                                              Done, Stale
@@ -175,6 +176,9 @@ pub enum Request {
     EndRequest(IdempotencyHash, NamespaceId, Option<Bytes>),
     Reseal(Box<crate::Reseal>),
     Erase(Box<EraseRequest>),
+    /// Stores the item that a cancellation by key has found, unless an earlier request with this
+    /// idempotency key has stored one.
+    RememberTarget(Owner, Idempotency, ItemId),
 }
 
 /// Raises the fencing terms and the dispatch watermark as a restore does, for a shard that may have
@@ -321,7 +325,7 @@ pub struct Idempotency {
     pub hash: IdempotencyHash,
     pub expires_ms: InstantMs,
     /// Hash of the create request, to detect a different request that reuses the key. `None`
-    /// for a trigger.
+    /// for a trigger or a cancellation.
     pub request_hash: Option<RequestHash>,
 }
 
@@ -624,6 +628,8 @@ impl PutApiKey {
 /// The result of one request. It is identical on every replica.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Reply {
+    /// The item that the first [`Request::RememberTarget`] with this idempotency key has stored.
+    Target(ItemId),
     Created {
         id: ItemId,
         due_ms: InstantMs,

@@ -56,6 +56,7 @@ impl Shard<'_, '_> {
             (Some((_, holder)), OnKeyConflict::Keep) => {
                 let id = holder.id;
                 let due_ms = holder.cursor.due_ms;
+                self.keep_restored(&holder);
                 // A repeated request must not create a task once the holder has finished.
                 if let Some(idempotency) = idempotency {
                     let labels = LabelHash::all(create.tags.as_ref());

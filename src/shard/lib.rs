@@ -471,6 +471,9 @@ impl Shard<'_, '_> {
             Request::EndRequest(id, namespace, response) => {
                 self.end_request(id, namespace, response)
             }
+            Request::RememberTarget(owner, idempotency, id) => {
+                self.remember_target(owner, idempotency, id)
+            }
             Request::DigestMarker(marker) => {
                 self.effects.push(Effect::DigestRequested { marker });
                 Ok(Reply::Done)
@@ -788,6 +791,7 @@ fn first_attempt(due_ms: InstantMs, occurrence: u64) -> CursorRow {
         wait: WaitState::None,
         expires_ms: None,
         skips: 0,
+        kept_ms: None,
     }
 }
 

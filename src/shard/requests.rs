@@ -1,15 +1,15 @@
 //! Remembers the requests that have a request ID, so that their copies take effect only once.
 //!
-//! Rows changed: recent request.
+//! Rows changed: recent request, idempotency key.
 
-use boomerang_core::{IdempotencyHash, NamespaceId};
+use boomerang_core::{IdempotencyHash, ItemId, NamespaceId, Owner};
 use boomerang_faults::Fault;
 use boomerang_schema::keys::Key;
 use boomerang_schema::rows::requests::{REQUEST_PERIOD_MS, RequestRow};
 use boomerang_schema::{StoreError, table};
 use bytes::Bytes;
 
-use crate::{Reply, Shard};
+use crate::{Idempotency, Reply, Shard};
 
 impl Shard<'_, '_> {
     /// The previous period and the current one.
@@ -56,6 +56,19 @@ impl Shard<'_, '_> {
                 Reply::Done
             }
         })
+    }
+
+    pub(crate) fn remember_target(
+        &mut self,
+        owner: Owner,
+        idempotency: Idempotency,
+        id: ItemId,
+    ) -> Result<Reply, StoreError> {
+        if let Some(first) = self.idempotency_row(idempotency)? {
+            return Ok(Reply::Target(first.id));
+        }
+        self.put_idempotency_key(idempotency, owner, id, 0, Vec::new())?;
+        Ok(Reply::Target(id))
     }
 
     /// The first response stays, also if a former leader reports its outcome late.

@@ -34,7 +34,7 @@ use boomerang_schema::rows::{
     AccessMetaRow, CursorRow, OccurrenceEnd, OwnedRow, Redacted, ShardMetaRow, TaskRow,
 };
 
-use crate::{RaiseFence, Reply, Shard, delivered_as, delivered_due, owned_slots};
+use crate::{ExistingTask, RaiseFence, Reply, Shard, delivered_as, delivered_due, owned_slots};
 
 /// Raises the fencing tokens if the clock is too far behind to do so. It is more than the number of
 /// terms that a shard can plausibly have had.
@@ -117,11 +117,16 @@ pub(crate) fn merged(
 }
 
 /// Whether the task is a client's task from the backup. Only such a task can be overdue.
-pub fn is_restored_task(restore: RestoreState, id: ItemId, task: &TaskRow) -> bool {
+pub fn is_restored_task(
+    restore: RestoreState,
+    id: ItemId,
+    task: &TaskRow,
+    cursor: &CursorRow,
+) -> bool {
     // A retried task keeps its ID, and is first due at the time of the retry.
     let is_retried = task.parent_task() == Some(id);
     let created_ms = if is_retried { task.first_due_ms } else { id.created_at() };
-    created_ms < restore.restored_ms && !task.kind.is_internal()
+    cursor.kept_ms.unwrap_or(created_ms) < restore.restored_ms && !task.kind.is_internal()
 }
 
 /// Returns the resume if the task is overdue and the operator chose not to fire overdue tasks.
@@ -136,7 +141,7 @@ pub fn resume_if_overdue(
     restore.resume.filter(|resume| {
         cursor.due_ms < resume.at_ms
             && resume.overdue != OverdueAction::Fire
-            && is_restored_task(restore, id, task)
+            && is_restored_task(restore, id, task, cursor)
     })
 }
 
@@ -220,6 +225,19 @@ impl Shard<'_, '_> {
         }
         self.skip_to_resume(id, &task, &cursor, resume)?;
         Ok(Reply::Settled)
+    }
+
+    /// Makes a one-time task from the backup count as new, if it could still be skipped as overdue.
+    /// A create request has returned it instead of adding a task.
+    pub(crate) fn keep_restored(&mut self, ExistingTask { id, task, cursor }: &ExistingTask) {
+        let is_paused = self.meta.restore.is_some_and(|restore| {
+            restore.is_paused() && is_restored_task(restore, *id, task, cursor)
+        });
+        let is_overdue = resume_if_overdue(self.meta.restore, *id, task, cursor).is_some();
+        if (is_paused || is_overdue) && !task.is_recurring() {
+            let kept = CursorRow { kept_ms: Some(self.meta.now_ms), ..cursor.clone() };
+            self.reschedule(*id, task, cursor, &kept);
+        }
     }
 
     /// Raises the due time of a cursor that is being moved after the resume, if the task would

@@ -90,8 +90,9 @@ impl Shard<'_, '_> {
         let has_started = (maybe_in_flight || cursor.attempt > 1) && !Fault::ReplaceStarted.is_on();
         // With the ID of a task from the backup, the new task could be skipped as overdue.
         let pause = self.meta.restore.filter(|restore| restore.is_paused());
-        let is_restored =
-            pause.is_some_and(|restore| crate::is_restored_task(restore, holder.id, &holder.task));
+        let is_restored = pause.is_some_and(|restore| {
+            crate::is_restored_task(restore, holder.id, &holder.task, cursor)
+        });
         let is_in_place = !has_started && !is_restored && self.child_tasks(holder.id)?.is_empty();
         Ok(Replacement { key, holder, has_started, is_in_place })
     }

@@ -149,6 +149,7 @@ class DelayingProxy(HttpServer):
         headers = {
             "Authorization": request.headers["Authorization"],
             "Content-Type": "application/json",
+            "Idempotency-Key": request.headers.get("Idempotency-Key", ""),
         }
         url = self._target + request.path
         response = httpx.request(request.command, url, content=body, headers=headers, timeout=60)

@@ -5,6 +5,7 @@ sending its request to the cluster, and then deletes them. Rejected rows move to
 """
 
 import os
+import random
 import signal
 import sys
 import time
@@ -253,17 +254,38 @@ class RelayTest(unittest.TestCase):
         self.assertEqual(stalled.stop(), 0)
 
     def test_late_cancel_spares_newer_task(self):
-        for path in ("/cancel", "/key:"):
-            key = path.strip("/:")
-            call(self.app, "create_task", task(key=key, name="old"))
-            self.drain().stop()
-            call(self.app, "cancel_task", key)
-            call(self.app, "create_task", task(key=key, name="new"))
-            self.overtake_stalled_relay(path)
+        call(self.app, "create_task", task(key="k", name="old"))
+        self.drain().stop()
+        call(self.app, "cancel_task", "k")
+        call(self.app, "create_task", task(key="k", name="new"))
+        self.overtake_stalled_relay("/cancel")
+        self.assertEqual(self.outbox.states(), [("new", "scheduled"), ("old", "cancelled")])
+
+    def test_rows_that_a_failover_brings_back_have_no_second_effect(self):
+        for seed in range(3):
+            rng = random.Random(seed)
+            for number in range(60):
+                _, create, cancel, request, scope = rng.choice(RESOURCES)
+                key = f"{seed}-{rng.randrange(3)}"
+                if rng.random() < 0.4:
+                    call(self.app, cancel, key, *scope)
+                else:
+                    on_conflict = rng.choice(["keep", "replace"])
+                    fields = {"key": key, "name": f"{seed}-{number}", "on_conflict": on_conflict}
+                    call(self.app, create, {**request, **fields})
+        self.outbox.query("CREATE TABLE replicated AS SELECT * FROM boomerang.outbox")
+        self.drain().stop()
+        expected = [self.outbox.states(resource) for resource, *_ in RESOURCES]
+        # An asynchronous replica has the application's commits, but not the relay's.
+        columns = "seq, id, operation, request, created_at, ordering_key"
+        self.outbox.query(f"""
+            SET LOCAL session_replication_role = replica;
+            INSERT INTO boomerang.outbox ({columns}) OVERRIDING SYSTEM VALUE
+            SELECT {columns} FROM replicated
+        """)
         self.drain()
-        self.assertEqual(
-            self.outbox.states(), [("new", "scheduled")] * 2 + [("old", "cancelled")] * 2
-        )
+        self.assertEqual([self.outbox.states(resource) for resource, *_ in RESOURCES], expected)
+        self.assertEqual(self.outbox.errors("code, detail"), [])
 
     def test_late_replace_does_not_win(self):
         for name in ("old", "new"):

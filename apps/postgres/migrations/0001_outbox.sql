@@ -19,8 +19,6 @@ CREATE TABLE boomerang.outbox (
     attempts integer NOT NULL DEFAULT 0,
     -- The time of the first attempt that may have taken effect. NULL if none has.
     sent_at timestamptz,
-    -- For a cancel: the ID of the item that had the key.
-    target text,
     last_error text,
     -- Rows with an unknown outcome come first, while Boomerang still knows their idempotency keys.
     -- Rejected rows come last, so that they cannot delay new ones.
@@ -497,8 +495,7 @@ END $$;
 -- since an earlier attempt that may have taken effect, or NULL.
 CREATE FUNCTION boomerang.outbox_read(claim timestamptz, bytes_max bigint)
 RETURNS TABLE (
-    seq bigint, id text, operation text, request text, created_ms bigint, resend_age_ms bigint,
-    target text
+    seq bigint, id text, operation text, request text, created_ms bigint, resend_age_ms bigint
 ) LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp
 SET enable_seqscan = off SET enable_bitmapscan = off SET jit = off
 SET plan_cache_mode = force_generic_plan AS $$
@@ -509,8 +506,7 @@ BEGIN
     SELECT o.seq, o.id::text, o.operation,
         CASE WHEN octet_length(o.request) <= bytes_max THEN o.request END,
         (date_part('epoch', o.created_at) * 1000)::bigint,
-        (date_part('epoch', claim - o.sent_at) * 1000)::bigint,
-        o.target
+        (date_part('epoch', claim - o.sent_at) * 1000)::bigint
     FROM boomerang.outbox o
     WHERE o.seq = ANY (claimed)
     -- Not guaranteed to users, but jobs then usually enter their queue in the order of the calls.
@@ -547,7 +543,7 @@ BEGIN
 
     FOR other IN
         SELECT * FROM jsonb_to_recordset(others) AS fields (
-            seq bigint, outcome text, maybe_applied boolean, code text, detail text, target text)
+            seq bigint, outcome text, maybe_applied boolean, code text, detail text)
     LOOP
         CASE other.outcome
         WHEN 'retry' THEN
@@ -559,10 +555,6 @@ BEGIN
                 attempts = attempts + 1,
                 sent_at = CASE WHEN other.maybe_applied THEN coalesce(sent_at, claim) END,
                 last_error = other.detail
-            WHERE seq = other.seq;
-        WHEN 'resolved' THEN
-            UPDATE boomerang.outbox
-            SET target = other.target, available_at = DEFAULT, attempts = 0, sent_at = NULL
             WHERE seq = other.seq;
         WHEN 'failed' THEN
             DELETE FROM boomerang.outbox WHERE seq = other.seq RETURNING * INTO failed;

@@ -179,15 +179,17 @@ impl Api {
         ServerIndex(index): ServerIndex,
         method: Method,
         path: &str,
-        body: Option<String>,
+        content: Content,
         timeout: Duration,
     ) -> Result<Response, NoResponse> {
         let server = &self.servers[index];
         let url = format!("{server}{path}{}", self.namespace_query(path));
-        let mut request = self.http.request(method, url).timeout(timeout);
-        if let Some(body) = body {
-            request = request.header(CONTENT_TYPE, "application/json").body(body);
-        }
+        let request = self.http.request(method, url).timeout(timeout);
+        let request = match content {
+            Content::None => request,
+            Content::Json(body) => request.header(CONTENT_TYPE, "application/json").body(body),
+            Content::IdempotencyKey(key) => request.header("Idempotency-Key", key),
+        };
         self.exchange(request).await.map_err(|error| NoResponse {
             was_sent: !error.is_connect(),
             text: format!("{server}: {}", error_chain(&error.without_url())),
@@ -214,6 +216,13 @@ impl Api {
         }
         Ok(Response { status, body: response.bytes().await?.into() })
     }
+}
+
+/// What a request has besides its method and path.
+pub enum Content {
+    None,
+    Json(String),
+    IdempotencyKey(String),
 }
 
 impl Response {

@@ -261,7 +261,12 @@ impl Attempt<'_> {
                 self.job.0.lease.send_modify(|lease| {
                     lease.extend(sent, response.valid_for_ms);
                     if response.cancel {
-                        lease.stop_at(now(), StopReason::Cancelled);
+                        let reason = if response.timed_out {
+                            StopReason::Timeout
+                        } else {
+                            StopReason::Cancelled
+                        };
+                        lease.stop_at(now(), reason);
                     }
                 });
             }

@@ -40,7 +40,7 @@ pub enum StopReason {
     #[error("the job has timed out")]
     Timeout,
     /// The cluster told the worker to stop the job.
-    #[error("the job was cancelled or has timed out")]
+    #[error("the job was cancelled")]
     Cancelled,
     /// The job returns to its queue, and no attempt is counted.
     #[error("the worker is shutting down")]

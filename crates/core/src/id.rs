@@ -251,6 +251,13 @@ impl IdempotencyHash {
         Ok(Self::of(&[&hash, &task.0, &[0xff]]).in_slot(task.slot()))
     }
 
+    /// Hashes the idempotency key of a request to cancel whatever `target` refers to.
+    pub fn for_cancellation(owner: Owner, key: &str, target: &str) -> Result<Self, Invalid> {
+        let Self(hash) = Self::new(owner, key)?;
+        // 0xfd never occurs in UTF-8, so this cannot collide with the hash of an idempotency key.
+        Ok(Self::of(&[&hash, target.as_bytes(), &[0xfd]]))
+    }
+
     /// Overwrites the first 12 bits, which select the slot.
     pub fn in_slot(self, slot: Slot) -> Self {
         let Self(mut hash) = self;

@@ -285,6 +285,16 @@ def test_each_failed_attempt_is_logged_once(
             assert error in fields
 
 
+def test_timeout_that_the_server_sees_first_is_no_cancellation(harness: Harness) -> None:
+    harness.start()
+    (id,) = harness.hold(timeout="3s", retry={"attempts": 1})
+    lease = harness.leases[id]
+    # As if the poll's response had taken this long to arrive.
+    lease._timeout_at += 600
+    wait_until(lambda: lease.stopped)
+    assert lease.stopped == "timeout"
+
+
 def test_cancellation_and_release_are_not_failures(
     harness: Harness, caplog: pytest.LogCaptureFixture
 ) -> None:

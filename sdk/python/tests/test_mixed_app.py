@@ -52,8 +52,11 @@ def dev() -> Iterator[DevNode]:
 
 
 @pytest.fixture
-def queue() -> str:
-    return str(uuid.uuid4())
+def queue(dev: DevNode) -> str:
+    name = str(uuid.uuid4())
+    # Otherwise a lease ends after three heartbeat intervals, and a busy machine pauses for longer.
+    dev.client.put_queue(name, on_worker_dead="wait")
+    return name
 
 
 @pytest.fixture(params=["worker", "async_worker"])
@@ -356,7 +359,7 @@ def test_every_error_reaches_the_middleware(
                 handler="work",
                 labels={"case": case},
                 retry={"attempts": 1 if case == "timeout" else 2, "interval": "1ms"},
-                timeout="500ms" if case == "timeout" else "1m",
+                timeout="2s" if case == "timeout" else "1m",
             ).id
             for case in seen
         }

@@ -232,7 +232,7 @@ export class ActiveLease implements Lease {
         ),
       (error) => isRetryable(error) && !(error instanceof LimitReached),
     );
-    if (response.cancel) this.#cancel();
+    if (response.cancel) this.#cancel(response.timed_out);
     return response.steps.map(parseJobStep);
   }
 
@@ -420,9 +420,9 @@ export class ActiveLease implements Lease {
       this.stop(this.#timeoutAt <= this.#lostAt ? "timeout" : "lease_lost");
   }
 
-  /** Handles the server's request to stop. */
-  #cancel(): void {
-    this.stop(performance.now() >= this.#timeoutAt ? "timeout" : "cancelled");
+  /** Handles the server's request to stop. Its timeout starts before ours. */
+  #cancel(timedOut: boolean): void {
+    this.stop(timedOut || performance.now() >= this.#timeoutAt ? "timeout" : "cancelled");
   }
 
   #markStale(): void {
@@ -504,7 +504,7 @@ export class ActiveLease implements Lease {
       if (this.#expiresAt > STALE)
         this.#expiresAt = Math.max(this.#expiresAt, sentAt + response.valid_for_ms);
       if (this.#progress === progress) this.#progress = undefined;
-      if (response.cancel) this.#cancel();
+      if (response.cancel) this.#cancel(response.timed_out);
       this.supervise().notifyAll();
       return true;
     } catch (error) {

@@ -2374,6 +2374,8 @@ export interface StepsRecorded {
   steps: JobStep[];
   /** The job was cancelled or has timed out. Stop the job and report a failure. */
   cancel: boolean;
+  /** With `cancel`: the attempt has timed out, and the job was not cancelled. */
+  timedOut: boolean;
 }
 
 /** One version of a workflow. */

@@ -4673,6 +4673,8 @@ export interface components {
              *     report a failure.
              */
             cancel: boolean;
+            /** @description With `cancel`: the attempt has timed out, and the job was not cancelled. */
+            timed_out: boolean;
         };
         /**
          * @description Request to extend a job's lease.
@@ -6813,6 +6815,8 @@ export interface components {
             steps: components["schemas"]["JobStep"][];
             /** @description The job was cancelled or has timed out. Stop the job and report a failure. */
             cancel: boolean;
+            /** @description With `cancel`: the attempt has timed out, and the job was not cancelled. */
+            timed_out: boolean;
         };
         /** @description A shard that might have no quorum if a node stopped. */
         StopBlocker: {

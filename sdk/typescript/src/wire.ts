@@ -642,6 +642,7 @@ export function parseStepsRecorded(wire: Wire["StepsRecorded"]): models.StepsRec
   return {
     steps: wire.steps.map((item) => parseJobStep(item)),
     cancel: wire.cancel,
+    timedOut: wire.timed_out,
   };
 }
 

@@ -7,6 +7,7 @@ import {
   Boomerang,
   type BoomerangError,
   type Job,
+  type Lease,
   type LogEntry,
   Worker,
   type WorkerOptions,
@@ -38,7 +39,11 @@ function startWorker(t: TestContext, options: WorkerOptions) {
     request.respond({});
     return true;
   };
-  const handler = (job: Job) => new Promise<void>((resolve) => running.set(job.id, resolve));
+  const leases = new Map<string, Lease>();
+  const handler = (job: Job, lease: Lease) => {
+    leases.set(job.id, lease);
+    return new Promise<void>((resolve) => running.set(job.id, resolve));
+  };
   const entries: LogEntry[] = [];
   const logger = (entry: LogEntry) => {
     entries.push(entry);
@@ -62,7 +67,7 @@ function startWorker(t: TestContext, options: WorkerOptions) {
     (await server.next()).respond({ leases });
     await eventually(() => running.size === leases.length);
   };
-  return { server, worker, running, errors, entries, finish, grant, seen };
+  return { server, worker, running, leases, errors, entries, finish, grant, seen };
 }
 
 test("finished jobs are reported in one request, which claims their replacements", async (t) => {
@@ -325,6 +330,18 @@ test("a prefetched job that must confirm its start is released if it is cancelle
   poll.respond({ leases: [{ ...leaseOn("a"), confirm_start: true }] });
   await eventually(() => seen.some(({ body }) => body?.reports?.[0].outcome === "release"));
   assert.equal(running.size, 0);
+});
+
+test("a timeout that the server sees first is no cancellation", async (t) => {
+  const { server, leases, grant } = startWorker(t, { heartbeatInterval: "20ms" });
+  const handle = server.handle;
+  server.handle = (request) =>
+    request.path === "/v1/jobs/a/heartbeat"
+      ? (request.respond({ valid_for_ms: 3_600_000, cancel: true, timed_out: true }), true)
+      : handle(request);
+  await grant(leaseOn("a", { timeout: "1h" }));
+  await eventually(() => leases.get("a")?.stopped);
+  assert.equal(leases.get("a")?.stopped, "timeout");
 });
 
 test("a worker with prefetch runs each job once, one at a time", async () => {

@@ -351,6 +351,7 @@ impl Proposal {
                 | Request::HistoryFull(_)
                 | Request::BeginRequest(_)
                 | Request::EndRequest(..)
+                | Request::RememberTarget(..)
                 | Request::RaiseFence(_)
                 | Request::PauseDelivery
                 | Request::ResumeDelivery(_) => is_full,

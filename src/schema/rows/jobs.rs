@@ -91,6 +91,14 @@ impl JobSpec {
             + self.failure_of.as_ref().map_or(0, |failed| failed.error.len())
     }
 
+    /// The hash of the job's `key`, or for a failure handler, of the failed job's.
+    pub fn used_key(&self) -> Option<Hash> {
+        match &self.failure_of {
+            Some(failed) => failed.key,
+            None => KeyKind::Application.hash_key(&self.key),
+        }
+    }
+
     /// How often the parent job or run had been retried. `None` if the job has neither.
     pub fn parent_retries(&self) -> Option<u32> {
         self.parent.as_ref().map(|call| call.replays).or(self.run.map(|_| self.run_retries))
@@ -228,12 +236,8 @@ impl JobRow {
     /// The key whose next job must wait for this one, although this one does not hold it: this is
     /// an earlier holder whose children are still stopping, or the failure handler of one.
     pub fn cleanup_key(&self) -> Option<Hash> {
-        match &self.spec.failure_of {
-            _ if self.has_stopped() => None,
-            Some(failed) => failed.key,
-            None if self.state.has_ended() => KeyKind::Application.hash_key(&self.spec.key),
-            None => None,
-        }
+        let is_cleanup = self.spec.failure_of.is_some() || self.state.has_ended();
+        if is_cleanup && !self.has_stopped() { self.spec.used_key() } else { None }
     }
 
     /// How often workers have claimed the job.
@@ -708,13 +712,16 @@ pub enum Parent {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeyHolderRow(pub ItemId);
 
-/// The jobs that one client's `key` refers to. Not stored if there are none.
+/// The jobs that one client's `key` refers to. Stored while the key has `users`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ApplicationKeyRow {
     /// At most two jobs, oldest first. The second is a follower: see [`JobRow::is_follower`].
     pub unfinished: Vec<ItemId>,
-    /// The job that finished last, while it is retained.
+    /// The job that finished last. It keeps older jobs from being retried, also once it is removed.
     pub last_finished: Option<ItemId>,
+    pub is_last_finished_removed: bool,
+    /// The number of retained jobs that have the key, and of their failure handlers.
+    pub users: u64,
     /// The number of jobs whose [`JobRow::cleanup_key`] is this key.
     pub cleanups: u64,
     /// The last of those that has changed. It only explains why a follower waits.
@@ -729,7 +736,7 @@ impl ApplicationKeyRow {
 
     /// The job that `key:QUEUE/KEY` refers to.
     pub fn latest(&self) -> Option<ItemId> {
-        self.holder().or(self.last_finished)
+        self.holder().or(self.last_finished.filter(|_| !self.is_last_finished_removed))
     }
 }
 

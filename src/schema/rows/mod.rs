@@ -386,6 +386,9 @@ pub struct CursorRow {
     /// How many times in a row the task has skipped or merged due times to reach its next
     /// occurrence. Pauses do not count.
     pub skips: u8,
+    /// When a create request with the task's key returned this task from a backup. The task then
+    /// stands for that request, so it is not skipped as overdue.
+    pub kept_ms: Option<InstantMs>,
 }
 
 /// What an attempt waits for, apart from its due time. Stored by position: add variants only at the

@@ -134,7 +134,7 @@ pub(super) fn count_overdue(
             counts.workflow_steps += 1;
             continue;
         }
-        if may_have_job || !is_restored_task(restore, id, &task) {
+        if may_have_job || !is_restored_task(restore, id, &task, &cursor) {
             counts.other_tasks += 1;
             continue;
         }

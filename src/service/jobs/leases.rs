@@ -56,7 +56,7 @@ pub(super) fn heartbeat_proposal(
 }
 
 fn extended(reply: JobReply) -> HeartbeatJobResponse {
-    let JobReply::Extended { until_ms, remaining_ms, cancel } = reply else {
+    let JobReply::Extended { until_ms, remaining_ms, cancel, timed_out } = reply else {
         unreachable!("unexpected reply to a heartbeat: {reply:?}")
     };
     // The worker measures `valid_for_ms` from when it sent the heartbeat, while `remaining_ms`
@@ -66,6 +66,7 @@ fn extended(reply: JobReply) -> HeartbeatJobResponse {
         valid_for_ms: remaining_ms - 1,
         lease_until_ms: until_ms,
         cancel,
+        timed_out,
         ..Default::default()
     }
 }

@@ -70,6 +70,14 @@ pub(crate) fn rejection_to_problem(rejection: JobRejection, group: GroupId) -> P
                  handler's keys a prefix, or cancel that job"
             ),
         ),
+        JobRejection::KeyHeldBySleeper(holder) => Problem::new(
+            Code::Conflict,
+            format!(
+                "key: the job {holder} has this key, and sleeps or waits for a signal until long \
+                 after the new job is due; `replace` does not end a job that has started, so first \
+                 cancel that job, signal it, or change its due time"
+            ),
+        ),
         JobRejection::Ordered => ordered_conflict("priority"),
         JobRejection::OwnedByRun(run) => Problem::new(
             Code::Conflict,

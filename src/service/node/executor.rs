@@ -6,8 +6,8 @@ use boomerang_core::GroupId;
 use boomerang_wire::peer::{
     EraseShardRequest, EraseShardResponse, NotifyRequest, NotifyResponse, PartitionRequest,
     PartitionResponse, PlaceRunRequest, PlaceRunResponse, RecordOutcomeRequest,
-    RecordOutcomeResponse, ShardFeedRequest, ShardFeedResponse, WorkerBatchRequest,
-    WorkerBatchResponse,
+    RecordOutcomeResponse, RememberTargetRequest, RememberTargetResponse, ShardFeedRequest,
+    ShardFeedResponse, WorkerBatchRequest, WorkerBatchResponse,
 };
 use boomerang_wire::proto::boomerang_envelope::Payload;
 use bytes::Bytes;
@@ -78,4 +78,10 @@ pub(crate) trait Executor: Send + Sync {
         session: Arc<Session>,
         request: RecordOutcomeRequest,
     ) -> Pending<RecordOutcomeResponse>;
+
+    fn remember_target(
+        self: Arc<Self>,
+        session: Arc<Session>,
+        request: RememberTargetRequest,
+    ) -> Pending<RememberTargetResponse>;
 }

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use boomerang_core::{GroupId, Partition, SLOTS, Slot};
+use boomerang_core::{GroupId, IdempotencyHash, Partition, SLOTS, Slot};
 use boomerang_wire::operations::{self, Request, jobs_effect, keyed_effect, operation};
 use boomerang_wire::peer::forward_request::Request as Sent;
 use boomerang_wire::peer::forward_response::Result as Received;
@@ -168,6 +168,8 @@ peer_requests! {
     Notify(NotifyRequest) => NotifyResponse, notify, idempotent, notified_slot, unrecorded;
     RecordOutcome(RecordOutcomeRequest) => RecordOutcomeResponse, record_outcome, idempotent,
         no_slot, unrecorded;
+    RememberTarget(RememberTargetRequest) => RememberTargetResponse, remember_target, idempotent,
+        hash_slot, unrecorded;
 }
 
 /// Starts a handler, unless the node has shut down.
@@ -213,6 +215,10 @@ fn notified_slot(_: &Session, request: &peer::NotifyRequest) -> Option<Slot> {
 
 fn leased_slot(_: &Session, request: &peer::WorkerBatchRequest) -> Option<Slot> {
     parse_slot(request.slot?)
+}
+
+fn hash_slot(_: &Session, request: &peer::RememberTargetRequest) -> Option<Slot> {
+    Some(IdempotencyHash(request.hash[..].try_into().ok()?).slot())
 }
 
 fn no_slot<R>(_: &Session, _: &R) -> Option<Slot> {

@@ -132,7 +132,8 @@ impl Shard<'_, '_> {
         let Some(hash) = failed.key else { return Ok(None) };
         let row =
             self.rows.get(&Key::job_key(self.group, job.partition, hash, job.owner.client))?;
-        let later = row.and_then(|row| row.latest()).filter(|latest| *latest != failed.id);
+        let latest = row.and_then(|row| row.holder().or(row.last_finished));
+        let later = latest.filter(|latest| *latest != failed.id);
         Ok(later.map(|_| JobRejection::FailureIsGone(failed.id)))
     }
 }

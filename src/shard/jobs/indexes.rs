@@ -146,7 +146,12 @@ impl Shard<'_, '_> {
 
     /// Adds a job to the indexes of keys and labels (`change` is 1) or removes it (-1). These do
     /// not depend on the job's state.
-    pub(super) fn index_job_tags(&mut self, id: ItemId, job: &JobRow, change: i64) {
+    pub(super) fn index_job_tags(
+        &mut self,
+        id: ItemId,
+        job: &JobRow,
+        change: i64,
+    ) -> Result<(), StoreError> {
         let keys = [KeyKind::Application.hash_key(&job.spec.key), job.spec.concurrency_hash()];
         for hash in keys.into_iter().flatten() {
             self.set_row(Key::job_by_key(self.group, job.partition, hash, id), &(), change);
@@ -155,6 +160,7 @@ impl Shard<'_, '_> {
             let label = [key.as_str(), value.as_str()].join("=");
             self.set_row(Key::job_by_label(self.group, job.partition, &label, id), &(), change);
         }
+        self.count_key_user(job, change)
     }
 
     /// Writes a job and all rows derived from its state.

@@ -9,9 +9,10 @@
 //! 3. The first is a follower too while an earlier job with the key has a *cleanup*: children that
 //!    are stopping, or a failure handler. Either could undo what the new job does.
 
-use boomerang_core::{GroupId, ItemId, Owner, Partition};
+use boomerang_core::{GroupId, InstantMs, ItemId, Owner, Partition};
 use boomerang_schema::keys::jobs::Hash;
 use boomerang_schema::keys::{Key, RowKey};
+use boomerang_schema::rows::job_steps::JobStepKind;
 use boomerang_schema::rows::jobs::{ApplicationKeyRow, JobRow, JobSpec, KeyHolderRow, KeyKind};
 use boomerang_schema::{StoreError, table};
 
@@ -21,6 +22,10 @@ use crate::usage::add;
 /// Maximum length of [`JobRow::other_idempotency_keys`]. It bounds the size of a job that is
 /// replaced without end, and the work of removing it.
 pub(super) const OTHER_IDEMPOTENCY_KEYS_MAX: usize = 100;
+
+/// How long after its due time a follower may have to wait for a sleep or a signal. Debouncing
+/// must work with a handler that pauses between its steps.
+const FOLLOWER_SLEEP_MS_MAX: u64 = 60_000;
 
 /// The row that names the holder of the idempotency key `hash`, in the scope of the job `spec`.
 pub(super) fn holder_key(
@@ -56,7 +61,29 @@ impl Shard<'_, '_> {
         Ok(self.job_key_row(partition, owner, key)?.and_then(|(_, row)| row.holder()))
     }
 
-    /// The retained job with the same key that has finished last, if it is newer than this one.
+    /// The owner's started job with the key, if its sleep or wait would hold back a follower that is
+    /// due at `due_ms` for too long.
+    pub(super) fn sleeper_with_key(
+        &mut self,
+        partition: Partition,
+        owner: Owner,
+        key: &str,
+        due_ms: InstantMs,
+    ) -> Result<Option<ItemId>, StoreError> {
+        let row = self.job_key_row(partition, owner, key)?;
+        let Some(id) = row.and_then(|(_, row)| row.unfinished.first().copied()) else {
+            return Ok(None);
+        };
+        let job = self.rows.require(&Key::job(self.group, id))?;
+        self.entry_size.count_row(&job);
+        let limit_ms = due_ms.max(self.meta.now_ms).saturating_add(FOLLOWER_SLEEP_MS_MAX);
+        let sleeps = job.steps.iter().flat_map(|steps| steps.pending()).any(|(_, kind, step)| {
+            kind != JobStepKind::Call && step.until_ms.is_none_or(|until_ms| until_ms > limit_ms)
+        });
+        Ok((sleeps && !job.cancelling).then_some(id))
+    }
+
+    /// The job with the same key that has finished last, if it is newer than this one.
     pub(super) fn job_key_successor(
         &self,
         id: ItemId,
@@ -95,14 +122,24 @@ impl Shard<'_, '_> {
             return Ok(());
         };
         row.unfinished.retain(|unfinished| *unfinished != id);
-        row.last_finished =
-            if is_retained { Some(id) } else { row.last_finished.filter(|last| *last != id) };
-        self.store_job_key(row_key, &row);
+        if is_retained || row.last_finished == Some(id) {
+            row.last_finished = Some(id);
+            row.is_last_finished_removed = !is_retained;
+        }
+        self.rows.put(row_key, &row);
         Ok(())
     }
 
-    fn store_job_key(&mut self, key: RowKey<table::JobKey>, row: &ApplicationKeyRow) {
-        self.set_row(key, row, if row.latest().is_some() || row.cleanups > 0 { 1 } else { -1 });
+    /// Adds a new job to the users of its key (`change` is 1), or subtracts a removed one (-1).
+    pub(super) fn count_key_user(&mut self, job: &JobRow, change: i64) -> Result<(), StoreError> {
+        let Some(hash) = job.spec.used_key() else { return Ok(()) };
+        let row_key = Key::job_key(self.group, job.partition, hash, job.owner.client);
+        let mut row = self.rows.get(&row_key)?.unwrap_or_default();
+        add(&mut row.users, change);
+        // A job that is replaced in place has no row for a moment, but still holds the key.
+        let is_used = row.users > 0 || !row.unfinished.is_empty();
+        self.set_row(row_key, &row, if is_used { 1 } else { -1 });
+        Ok(())
     }
 
     /// Adds the job to the cleanups of a key (`change` is 1) or removes it (-1), if it is one.
@@ -118,18 +155,14 @@ impl Shard<'_, '_> {
         add(&mut row.cleanups, change);
         row.last_cleanup =
             if change > 0 { Some(id) } else { row.last_cleanup.filter(|_| row.cleanups > 0) };
-        self.store_job_key(row_key, &row);
+        self.rows.put(row_key, &row);
         Ok(())
     }
 
     /// Lets the next job with the key start, if it has waited only for `job`. That job has stopped
     /// or is being removed, and must be unindexed.
     pub(super) fn release_follower(&mut self, job: &JobRow) -> Result<(), StoreError> {
-        let hash = match &job.spec.failure_of {
-            Some(failed) => failed.key,
-            None => KeyKind::Application.hash_key(&job.spec.key),
-        };
-        let Some(hash) = hash else { return Ok(()) };
+        let Some(hash) = job.spec.used_key() else { return Ok(()) };
         let row_key = Key::job_key(self.group, job.partition, hash, job.owner.client);
         let row = self.rows.get(&row_key)?.filter(|row| row.cleanups == 0);
         let Some(id) = row.and_then(|row| row.unfinished.first().copied()) else { return Ok(()) };
@@ -151,7 +184,7 @@ impl Shard<'_, '_> {
         old: JobRow,
     ) -> Result<(), StoreError> {
         self.unindex_job(id, &old)?;
-        self.index_job_tags(id, &old, -1);
+        self.index_job_tags(id, &old, -1)?;
         self.rows.delete(Key::job_input(self.group, id));
         job.is_follower = old.is_follower;
         job.stopping_handler = old.stopping_handler;

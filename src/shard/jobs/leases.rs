@@ -376,7 +376,8 @@ impl Shard<'_, '_> {
             self.count_job(&job, 1)?;
         }
         self.rows.put(Key::job(self.group, lease.id), &job);
-        Ok(JobReply::Extended { until_ms, remaining_ms: until_ms - now_ms, cancel })
+        let timed_out = job.must_stop(now_ms) && !job.cancelling;
+        Ok(JobReply::Extended { until_ms, remaining_ms: until_ms - now_ms, cancel, timed_out })
     }
 
     /// Returns the new expiry of a running job's lease. The caller stores the job.

@@ -150,6 +150,12 @@ impl Shard<'_, '_> {
         {
             return self.resubmit(id, submit.owner, &spec, &input, is_precancelled);
         }
+        let due_ms = if due_ms > 0 { due_ms } else { self.meta.now_ms.saturating_add(delay_ms) };
+        if on_conflict == OnConflict::Replace
+            && let Some(id) = self.sleeper_with_key(partition, submit.owner, &spec.key, due_ms)?
+        {
+            return Ok(Err(JobRejection::KeyHeldBySleeper(id)));
+        }
         // The outcome, and the job whose content is replaced.
         let (outcome, replaced) = match self.job_key_holder(partition, submit.owner, &spec.key)? {
             None => (SubmitOutcome::Created, None),
@@ -209,8 +215,7 @@ impl Shard<'_, '_> {
             order: if is_ordered { Order::Queued } else { Order::None },
             ..new_job_row((submit.owner, &submit.client), partition, spec, number, input_bytes)
         };
-        let now_ms = self.meta.now_ms;
-        job.set_first_due(if due_ms > 0 { due_ms } else { now_ms.saturating_add(delay_ms) });
+        job.set_first_due(due_ms);
         job.update_lane();
         if let Some((_, old)) = replaced {
             self.replace_job(id, &mut job, old)?;
@@ -231,7 +236,7 @@ impl Shard<'_, '_> {
         job: &mut JobRow,
         input: Bytes,
     ) -> Result<(), StoreError> {
-        self.index_job_tags(id, job, 1);
+        self.index_job_tags(id, job, 1)?;
         let row_bytes = input.len() + 16;
         self.rows.put_sized(Key::job_input(self.group, id), &JobInputRow(input), row_bytes);
         self.store_job(id, job)
@@ -600,7 +605,7 @@ impl Shard<'_, '_> {
         if !job.has_stopped() {
             self.release_waiting_jobs(id, job)?;
         }
-        self.index_job_tags(id, job, -1);
+        self.index_job_tags(id, job, -1)?;
         self.rows.delete(Key::job_input(self.group, id));
         self.rows.delete(Key::job(self.group, id));
         Ok(())

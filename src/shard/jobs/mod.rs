@@ -456,21 +456,23 @@ pub enum JobReply {
     Closed(Vec<(ItemId, JobRow)>),
     Key(ConcurrencyKeyRow),
     /// The lease expires at `until_ms`, which is `remaining_ms` after the log entry's timestamp.
-    /// `cancel` tells the worker to stop the job, which was cancelled or has timed out.
+    /// `cancel` tells the worker to stop the job, which was cancelled or has `timed_out`.
     Extended {
         until_ms: InstantMs,
         remaining_ms: u64,
         cancel: bool,
+        timed_out: bool,
     },
     /// The job's current state. `changed` is true if the request changed it.
     Job {
         job: Box<JobRow>,
         changed: bool,
     },
-    /// The stored state of each step, in request order. `cancel` is as in `Extended`.
+    /// The stored state of each step, in request order. The flags are as in `Extended`.
     Steps {
         rows: Vec<JobStepRow>,
         cancel: bool,
+        timed_out: bool,
     },
     /// Number of jobs, queues or workers that were changed or removed.
     Changed(u64),
@@ -526,6 +528,8 @@ pub enum JobRejection {
     KeyHeld(ItemId),
     /// Like `KeyHeld`, whatever the request's `on_conflict`, because that job has another handler.
     KeyHeldByOtherHandler(ItemId),
+    /// A replacement would wait for this job, which sleeps or waits for a signal.
+    KeyHeldBySleeper(ItemId),
     /// The job cannot get a priority, because it is in an ordered queue.
     Ordered,
     /// The job cannot be retried, because it belongs to a step of this workflow run.

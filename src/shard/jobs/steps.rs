@@ -399,7 +399,8 @@ impl Shard<'_, '_> {
             job.steps = Some(steps);
             Ok(rows)
         })?;
-        Ok(JobReply::Steps { rows, cancel: job.must_stop(self.meta.now_ms) })
+        let cancel = job.must_stop(self.meta.now_ms);
+        Ok(JobReply::Steps { rows, cancel, timed_out: cancel && !job.cancelling })
     }
 
     /// Whether the job's lease is from before a restore or a recovery. Its worker may then build on

@@ -498,7 +498,9 @@ impl TestShard {
         );
         assert_eq!(key_row.cleanups, count(&|job| job.cleanup_key().is_some()));
         assert!(unfinished.first().is_none_or(|first| !first.is_follower || key_row.cleanups > 0));
-        assert!(key_row.last_finished.is_none_or(|id| jobs.contains_key(&id)));
+        assert!(key_row.latest().is_none_or(|id| jobs.contains_key(&id)));
+        assert_eq!(key_row.users, count(&|job| job.spec.used_key().is_some()));
+        assert!(key_row.users > 0 || key_row == ApplicationKeyRow::default());
         self.check_idempotency_keys();
     }
 

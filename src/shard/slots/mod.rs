@@ -268,6 +268,7 @@ fn slots_of(request: &Request) -> [Option<Slot>; 3] {
         Request::Run(request) => [request.slot(), None, None],
         Request::Wake(id) | Request::Replan(id) | Request::SettleOverdue(id) => single(id.slot()),
         Request::Job(request) => [request.slot(), None, None],
+        Request::RememberTarget(_, idempotency, _) => single(idempotency.hash.slot()),
         // These requests access no slot, or any number of slots. Where ownership matters, as in
         // `Review` and `Expire`, the handler checks it for each row.
         Request::Administer(_)

@@ -203,6 +203,31 @@ fn replacement_during_the_pause_does_not_keep_the_restored_id() {
 }
 
 #[test]
+fn task_that_a_create_request_has_kept_is_not_overdue() {
+    let mut shard = restored(&[
+        "create a due=5000 task-key=a",
+        "create b due=15000 task-key=b",
+        "create c due=5000 task-key=c",
+        "create d due=5000 task-key=d",
+    ]);
+    shard.run(11_000, "create e due=12000 task-key=a");
+    shard.run(11_000, "create f due=12000 task-key=b");
+    shard.run(12_000, "pause b not-dispatched");
+    shard.run(13_000, "resume b not-dispatched");
+    shard.resume(OverdueAction::Skip);
+    shard.run(RESUMED_MS, "create g due=21000 task-key=c");
+    for name in ["a", "b", "c"] {
+        assert_eq!(shard.settle_overdue(name), Reply::Stale, "{name}");
+    }
+    assert_eq!(shard.settle_overdue("d"), Reply::Settled);
+
+    shard.restore(RESUMED_MS);
+    let resume = Resume { at_ms: 30_000, overdue: OverdueAction::Skip };
+    shard.submit(30_000, Request::ResumeDelivery(resume));
+    assert_eq!(shard.settle_overdue("a"), Reply::Settled, "it is in the second backup");
+}
+
+#[test]
 fn task_that_waited_for_its_job_continues_after_the_resume() {
     let mut shard = restored(&["create a due=1000 every=4000"]);
     shard.resume(OverdueAction::Skip);

@@ -235,7 +235,6 @@ impl Relay<'_> {
         for row in &report.outcomes {
             match &row.outcome {
                 Outcome::Done => drop(self.metrics.relayed.inc()),
-                Outcome::Resolved { .. } => {}
                 Outcome::Retry { detail } => {
                     self.metrics.retried.inc();
                     postponed += 1;

@@ -52,8 +52,6 @@ pub struct Row {
     pub created_ms: u64,
     /// The time from the first attempt that may have taken effect to this claim.
     pub resend_age: Option<Duration>,
-    /// For a cancel: the ID that an earlier round has resolved.
-    pub target: Option<String>,
 }
 
 #[derive(Serialize)]
@@ -71,7 +69,6 @@ pub struct RowOutcome {
 #[serde(tag = "outcome", rename_all = "snake_case")]
 pub enum Outcome {
     Done,
-    Resolved { target: String },
     Retry { detail: String },
     Failed { code: String, detail: String },
 }
@@ -125,7 +122,6 @@ pub async fn read(client: &Client, claim: Claim, bytes_max: u32) -> Result<Vec<R
         request: row.get(3),
         created_ms: unsigned(row.get(4)),
         resend_age: row.get::<_, Option<i64>>(5).map(unsigned).map(Duration::from_millis),
-        target: row.get(6),
     };
     Ok(rows.iter().map(convert).collect())
 }

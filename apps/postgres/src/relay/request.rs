@@ -13,8 +13,8 @@ use serde_json::value::RawValue;
 
 use super::outbox::Row;
 
-/// The default `idempotency_ttl` of a task. Runs are retained for longer.
-const IDEMPOTENCY_TTL: Duration = Duration::from_secs(24 * 3600);
+/// The default `idempotency_ttl` of a task, and that of a cancel. Runs are retained for longer.
+pub const IDEMPOTENCY_TTL: Duration = Duration::from_secs(24 * 3600);
 /// The lowest `keep` that a queue can have.
 const JOB_RETENTION_MIN: Duration = Duration::from_secs(60);
 /// More than any node allows. A longer delay is left for the node to reject.
@@ -40,11 +40,7 @@ impl Resource {
 
 pub enum Request {
     Create(Create),
-    /// `lookup` is the path that returns the item with the key.
-    Cancel {
-        resource: Resource,
-        lookup: String,
-    },
+    Cancel { path: String },
 }
 
 pub struct Create {
@@ -70,8 +66,8 @@ pub fn build(row: &Row, json: &str) -> Result<Request, String> {
     let cancel = |resource: Resource, scope: Option<&str>| {
         let value = |name| encode(&text(&fields, name).unwrap_or_default());
         let query = scope.map(|name| format!("?{name}={}", value(name))).unwrap_or_default();
-        let lookup = format!("/v1/{}/key:{}{query}", resource.plural(), value("key"));
-        Request::Cancel { resource, lookup }
+        let path = format!("/v1/{}/key:{}/cancel{query}", resource.plural(), value("key"));
+        Request::Cancel { path }
     };
     Ok(match row.operation.as_str() {
         "create_task" => create(Resource::Task),
@@ -147,7 +143,6 @@ mod tests {
             request: None,
             created_ms: 1_000_000,
             resend_age: None,
-            target: None,
         };
         build(&row, json).unwrap()
     }
@@ -178,7 +173,7 @@ mod tests {
     #[test]
     fn key_cannot_change_the_path_or_the_query() {
         let json = r#"{"key": "../a?b", "queue": "q&namespace=x"}"#;
-        let Request::Cancel { lookup, .. } = request("cancel_job", json) else { panic!() };
-        assert_eq!(lookup, "/v1/jobs/key:%2E%2E%2Fa%3Fb?queue=q%26namespace%3Dx");
+        let Request::Cancel { path } = request("cancel_job", json) else { panic!() };
+        assert_eq!(path, "/v1/jobs/key:%2E%2E%2Fa%3Fb/cancel?queue=q%26namespace%3Dx");
     }
 }

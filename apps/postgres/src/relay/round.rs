@@ -17,8 +17,8 @@ use tokio::time::Instant;
 
 use super::Settings;
 use super::outbox::{LEASE, Outcome, Row, RowOutcome};
-use super::request::{self, Create, Request, Resource, encode};
-use crate::api::{Api, Problem, ServerIndex};
+use super::request::{self, Create, IDEMPOTENCY_TTL, Request, Resource, encode};
+use crate::api::{Api, Content, Problem, ServerIndex};
 
 /// A round starts a request only if it would time out within the lease.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -73,8 +73,8 @@ struct ItemResult {
 /// A task, job or run.
 #[derive(Deserialize)]
 struct Stored {
-    id: String,
-    state: String,
+    #[serde(rename = "id")]
+    _id: IgnoredAny,
 }
 
 #[derive(Deserialize)]
@@ -121,9 +121,7 @@ impl<'a> Round<'a> {
             let json = row.request.take().ok_or_else(too_large);
             match json.and_then(|json| request::build(&row, &json)) {
                 Err(detail) => self.record(&row, Err(invalid("invalid_request", &detail))),
-                Ok(Request::Cancel { resource, lookup }) => {
-                    calls.push(self.cancel(row, resource, lookup).boxed());
-                }
+                Ok(Request::Cancel { path }) => calls.push(self.cancel(row, path).boxed()),
                 Ok(Request::Create(create)) if create.body.len() > frame_max => {
                     self.record(&row, Err(invalid("invalid_request", &too_large())));
                 }
@@ -183,7 +181,7 @@ impl<'a> Round<'a> {
         let plural = first.resource.plural();
         if items.len() == 1 {
             let path = format!("/v1/{plural}");
-            self.call::<Stored>(Method::POST, &path, Some(first.body.clone())).await?;
+            self.call::<Stored>(Method::POST, &path, Content::Json(first.body.clone())).await?;
             return Ok(vec![Ok(())]);
         }
         let queue = match first.resource {
@@ -193,7 +191,7 @@ impl<'a> Round<'a> {
         let bodies: Vec<&str> = items.iter().map(|(_, create)| create.body.as_str()).collect();
         let body = format!(r#"{{{queue}"{plural}":[{}]}}"#, bodies.join(","));
         let path = format!("/v1/{plural}/batch");
-        let BatchResponse { results } = self.call(Method::POST, &path, Some(body)).await?;
+        let BatchResponse { results } = self.call(Method::POST, &path, Content::Json(body)).await?;
         if results.len() != items.len() {
             return Err(self.outage("the batch response has the wrong length", true));
         }
@@ -208,7 +206,6 @@ impl<'a> Round<'a> {
     /// if an earlier attempt may have taken effect, and its idempotency key may be forgotten by
     /// the end of the lease.
     async fn remove_expired(&self, items: &mut Vec<Item>) {
-        let may_outlive = |row: &Row, limit| row.resend_age.is_some_and(|age| age + LEASE > limit);
         let is_old = |(row, create): &&Item| may_outlive(row, create.remembered_for);
         let Some((_, old)) = items.iter().find(is_old) else { return };
         let retention = match old.resource {
@@ -229,7 +226,8 @@ impl<'a> Round<'a> {
 
     /// How long `queue` retains a finished job, and with it the job's idempotency key.
     async fn retention(&self, queue: &str) -> Result<Duration, Failure> {
-        match self.call(Method::GET, &format!("/v1/queues/{}", encode(queue)), None).await {
+        match self.call(Method::GET, &format!("/v1/queues/{}", encode(queue)), Content::None).await
+        {
             Ok(Queue { settings }) => Ok(parse_duration(&settings.keep).unwrap_or_default()),
             // The first job creates its queue, so no earlier attempt has taken effect.
             Err(Failure::Invalid { code, .. }) if code == "not_found" => Ok(Duration::MAX),
@@ -237,21 +235,14 @@ impl<'a> Round<'a> {
         }
     }
 
-    /// Takes two rounds: the first resolves the key to a `Row::target`, and the second cancels it.
-    async fn cancel(&self, row: Row, resource: Resource, lookup: String) {
-        let result =
-            match &row.target {
-                None => self.call(Method::GET, &lookup, None).await.map(|Stored { id, state }| {
-                    match state.as_str() {
-                        "succeeded" | "failed" | "cancelled" => Outcome::Done,
-                        _ => Outcome::Resolved { target: id },
-                    }
-                }),
-                Some(id) => {
-                    let path = format!("/v1/{}/{}/cancel", resource.plural(), encode(id));
-                    self.call(Method::POST, &path, None).await.map(|IgnoredAny| Outcome::Done)
-                }
-            };
+    /// The idempotency key makes the cluster remember which item the row has found, if any.
+    async fn cancel(&self, row: Row, path: String) {
+        if may_outlive(&row, IDEMPOTENCY_TTL) {
+            return self.record(&row, Err(outcome_unknown(IDEMPOTENCY_TTL)));
+        }
+        let key = format!("outbox-{}", row.id);
+        let result = self.call(Method::POST, &path, Content::IdempotencyKey(key)).await;
+        let result = result.map(|IgnoredAny| Outcome::Done);
         let is_nothing_to_cancel = matches!(&result, Err(Failure::Invalid { code, .. })
             if code == "not_found" || code == "too_late");
         if matches!(&result, Err(Failure::Invalid { code, .. }) if code == "not_found") {
@@ -265,7 +256,7 @@ impl<'a> Round<'a> {
         &self,
         method: Method,
         path: &str,
-        body: Option<String>,
+        content: Content,
     ) -> Result<T, Failure> {
         if self.report.lock().is_outage {
             return Err(transient("not sent, because the cluster is unavailable", false));
@@ -273,7 +264,8 @@ impl<'a> Round<'a> {
         if self.started.elapsed() + REQUEST_TIMEOUT > LEASE {
             return Err(transient("not sent, because earlier requests took too long", false));
         }
-        let response = self.api.send_once(self.server, method, path, body, REQUEST_TIMEOUT).await;
+        let response =
+            self.api.send_once(self.server, method, path, content, REQUEST_TIMEOUT).await;
         let response = response.map_err(|error| self.outage(&error.text, error.was_sent))?;
         let status = response.status;
         if status.is_success() {
@@ -352,7 +344,8 @@ pub async fn check_access(api: &Api, server: ServerIndex) -> Result<(), String> 
     struct Rights {
         create: bool,
     }
-    let response = api.send_once(server, Method::GET, "/v1/session", None, REQUEST_TIMEOUT).await;
+    let response =
+        api.send_once(server, Method::GET, "/v1/session", Content::None, REQUEST_TIMEOUT).await;
     let error = match response.map(|response| response.json::<Session>()) {
         Ok(Ok(session)) if session.rights.create => return Ok(()),
         Ok(Ok(Session { client, .. })) => {
@@ -363,6 +356,11 @@ pub async fn check_access(api: &Api, server: ServerIndex) -> Result<(), String> 
     };
     api.avoid(server);
     Err(error)
+}
+
+/// Whether an earlier attempt may have taken effect more than `limit` before the end of the lease.
+fn may_outlive(row: &Row, limit: Duration) -> bool {
+    row.resend_age.is_some_and(|age| age + LEASE > limit)
 }
 
 fn invalid(code: &str, detail: &str) -> Failure {

@@ -2235,6 +2235,8 @@ pub struct LeaseExtended {
     /// The job was cancelled or has timed out, and the lease was not extended. Stop the job and
     /// report a failure.
     pub cancel: bool,
+    /// With `cancel`: the attempt has timed out, and the job was not cancelled.
+    pub timed_out: bool,
 }
 
 impl From<proto::HeartbeatJobResponse> for LeaseExtended {
@@ -2243,6 +2245,7 @@ impl From<proto::HeartbeatJobResponse> for LeaseExtended {
             valid_for_ms: message.valid_for_ms,
             lease_until: Instant(message.lease_until_ms),
             cancel: message.cancel,
+            timed_out: message.timed_out,
         }
     }
 }
@@ -2339,6 +2342,8 @@ pub struct StepsRecorded {
     pub steps: Vec<JobStep>,
     /// The job was cancelled or has timed out. Stop the job and report a failure.
     pub cancel: bool,
+    /// With `cancel`: the attempt has timed out, and the job was not cancelled.
+    pub timed_out: bool,
 }
 
 impl From<proto::RecordJobStepsResponse> for StepsRecorded {
@@ -2346,6 +2351,7 @@ impl From<proto::RecordJobStepsResponse> for StepsRecorded {
         Self {
             steps: message.steps.into_iter().map(JobStep::from).collect(),
             cancel: message.cancel,
+            timed_out: message.timed_out,
         }
     }
 }

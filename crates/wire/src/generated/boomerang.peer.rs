@@ -848,7 +848,7 @@ pub struct ForwardRequest {
     #[prost(uint32, tag = "7")]
     pub group: u32,
     /// Only nodes can send the requests other than `envelope`, so the receiver trusts their fields.
-    #[prost(oneof = "forward_request::Request", tags = "3, 4, 5, 6, 8, 9, 10, 11")]
+    #[prost(oneof = "forward_request::Request", tags = "3, 4, 5, 6, 8, 9, 10, 11, 12")]
     pub request: ::core::option::Option<forward_request::Request>,
 }
 /// Nested message and enum types in `ForwardRequest`.
@@ -874,13 +874,18 @@ pub mod forward_request {
         EraseShard(super::EraseShardRequest),
         #[prost(message, tag = "11")]
         WorkerBatch(super::WorkerBatchRequest),
+        #[prost(message, tag = "12")]
+        RememberTarget(super::RememberTargetRequest),
     }
 }
 /// The result of a forwarded request.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ForwardResponse {
-    #[prost(oneof = "forward_response::Result", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10")]
+    #[prost(
+        oneof = "forward_response::Result",
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11"
+    )]
     pub result: ::core::option::Option<forward_response::Result>,
 }
 /// Nested message and enum types in `ForwardResponse`.
@@ -910,6 +915,8 @@ pub mod forward_response {
         EraseShard(super::EraseShardResponse),
         #[prost(message, tag = "10")]
         WorkerBatch(super::WorkerBatchResponse),
+        #[prost(message, tag = "11")]
+        RememberTarget(super::RememberTargetResponse),
     }
 }
 /// The error of a request other than an envelope. The fields are as in a client's response.
@@ -1339,6 +1346,24 @@ pub struct RecordOutcomeRequest {
 #[allow(clippy::all)]
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RecordOutcomeResponse {}
+/// Stores the item that a cancellation by key has found. See `service::cancel_targets`.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RememberTargetRequest {
+    /// The hash of the cancellation's idempotency key, 16 bytes.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub hash: ::prost::bytes::Bytes,
+    #[prost(string, tag = "2")]
+    pub item_id: ::prost::alloc::string::String,
+}
+/// The result of a `RememberTargetRequest`.
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RememberTargetResponse {
+    /// The item of the first request with that hash.
+    #[prost(string, tag = "1")]
+    pub item_id: ::prost::alloc::string::String,
+}
 /// Reads or configures one shard's history feed on its leader.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

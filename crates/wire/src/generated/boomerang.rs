@@ -6965,6 +6965,9 @@ pub struct HeartbeatJobResponse {
     /// a failure.
     #[prost(bool, tag = "5")]
     pub cancel: bool,
+    /// With `cancel`: the attempt has timed out, and the job was not cancelled.
+    #[prost(bool, tag = "6")]
+    pub timed_out: bool,
 }
 /// Ends an attempt. The request is idempotent: repeating it returns a response with `duplicate` set.
 #[allow(clippy::all)]
@@ -7353,6 +7356,9 @@ pub struct RecordJobStepsResponse {
     /// The job was cancelled or has timed out. Stop the job and report a failure.
     #[prost(bool, tag = "4")]
     pub cancel: bool,
+    /// With `cancel`: the attempt has timed out, and the job was not cancelled.
+    #[prost(bool, tag = "5")]
+    pub timed_out: bool,
 }
 /// Lists the steps of a job in the order in which they were stored.
 #[allow(clippy::all)]

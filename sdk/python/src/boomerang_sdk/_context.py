@@ -836,7 +836,7 @@ class Context(Steps):
         if is_progress:
             self._attempt = 1
         if response["cancel"]:
-            self._lease._cancel()
+            self._lease._cancel(response["timed_out"])
 
     def _remember(self, steps: list[_Step]) -> None:
         with self._state.lock:

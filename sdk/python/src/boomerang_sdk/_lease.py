@@ -156,9 +156,9 @@ class Lease:
             self._progress = field
         self._schedule(self)
 
-    def _cancel(self) -> None:
-        """Obeys `cancel` in a response."""
-        self._stop("timeout" if monotonic() >= self._timeout_at else "cancelled")
+    def _cancel(self, timed_out: bool) -> None:
+        """Obeys `cancel` in a response. The server's timeout starts before ours."""
+        self._stop("timeout" if timed_out or monotonic() >= self._timeout_at else "cancelled")
 
     def _lose(self) -> None:
         self._expires_at = _STALE
@@ -358,7 +358,7 @@ class Lease:
                 if self._progress is progress:
                     self._progress = {}
                 if result["cancel"]:
-                    self._cancel()
+                    self._cancel(result["timed_out"])
             # The duration is part of the group, because it sets the request's timeout.
             partition = self.job.queue, self.job.partition, self._duration
             self._heartbeat_group = partition if is_slow or self._heartbeat_failures else None

@@ -22,6 +22,7 @@ class LeaseExtended(TypedDict):
     valid_for_ms: int
     lease_until: str
     cancel: bool
+    timed_out: bool
 
 class LogChunk(TypedDict):
     text: NotRequired[str]

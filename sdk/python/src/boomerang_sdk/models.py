@@ -3459,6 +3459,8 @@ class StepsRecorded:
     """The stored state of each step, in request order. If one is pending, suspend the job."""
     cancel: bool
     """The job was cancelled or has timed out. Stop the job and report a failure."""
+    timed_out: bool
+    """With `cancel`: the attempt has timed out, and the job was not cancelled."""
 
     @classmethod
     def of(cls, wire: Mapping[str, Any]) -> StepsRecorded:
@@ -3467,6 +3469,7 @@ class StepsRecorded:
             {
                 "steps": [JobStep.of(item) for item in wire["steps"]],
                 "cancel": wire["cancel"],
+                "timed_out": wire["timed_out"],
             },
         )
 

@@ -196,6 +196,11 @@ fn every_request() -> Vec<Request> {
             reason: CloseReason::Undelivered,
         }))),
         Request::EndRequest(hash, owner.namespace, Some("a".into())),
+        Request::RememberTarget(
+            owner,
+            boomerang_shard::Idempotency { hash, expires_ms: 9, request_hash: None },
+            ItemId::new(1, hash.slot(), 2),
+        ),
         Request::DigestMarker(7),
     ];
     requests.extend(administer);
@@ -540,6 +545,7 @@ pub fn fill(store: &Store) {
         waits_on_order: false,
         expires_ms: None,
         skips: 2,
+        kept_ms: Some(3),
         wait: WaitState::Parked(destination_id().name),
     };
     put(store, Key::cursor(GROUP, id()), &cursor);

@@ -22,7 +22,7 @@ use super::error::Failure;
 use super::json::{Json, Path, Query, created, ok};
 use super::{Endpoint, endpoints};
 
-pub(super) const IDEMPOTENCY_KEY: &str = "idempotency-key";
+pub(crate) const IDEMPOTENCY_KEY: &str = "idempotency-key";
 
 pub(super) const ENDPOINTS: &[Endpoint] =
     endpoints![create_task, create_tasks, get_task, update_task, trigger_task, list_dead_letters];

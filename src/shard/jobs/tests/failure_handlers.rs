@@ -59,16 +59,54 @@ fn retry_of_a_cancelled_job_keeps_its_snooze() {
 
 #[test]
 fn job_is_not_retried_after_a_newer_one_with_its_key() {
-    let mut shard = TestShard::default();
-    let scope = AccessScope::Own(OWNER);
-    let [old, new] = [(); 2].map(|()| {
-        let id = shard.submit(keyed_job("a")).id;
-        shard.request(1, JobRequest::Cancel(id, scope, client()));
-        id
-    });
-    let rejection = JobReply::Rejected(JobRejection::Superseded(new));
-    assert_eq!(shard.request(1, JobRequest::Retry(old, scope)), rejection);
-    assert!(matches!(shard.request(1, JobRequest::Retry(new, scope)), JobReply::Job { .. }));
+    for is_purged in [false, true] {
+        let mut shard = TestShard::default();
+        let scope = AccessScope::Own(OWNER);
+        let [old, new] = [(); 2].map(|()| {
+            let id = shard.submit(keyed_job("a")).id;
+            shard.request(1, JobRequest::Cancel(id, scope, client()));
+            id
+        });
+        let handler = shard.jobs()[&old].failure_handler_job.unwrap();
+        shard.request(1, JobRequest::Cancel(handler, scope, client()));
+        if is_purged {
+            let purge = JobRequest::Purge(partition(), JobState::Cancelled, vec![new], client());
+            shard.request(1, purge);
+        }
+        shard.check_indexes();
+        let mut retry = |id| shard.request(1, JobRequest::Retry(id, scope));
+        assert_eq!(retry(old), JobReply::Rejected(JobRejection::Superseded(new)));
+        assert_eq!(retry(handler), JobReply::Rejected(JobRejection::FailureIsGone(old)));
+        assert_eq!(matches!(retry(new), JobReply::Job { .. }), !is_purged);
+    }
+}
+
+#[test]
+fn replacement_does_not_follow_a_job_that_sleeps_for_long() {
+    const HOUR_MS: u64 = 3_600_000;
+    for (action, delay_ms, is_rejected) in [
+        (StepAction::Sleep(Due::In(HOUR_MS)), 0, true),
+        (StepAction::Wait(Some(Due::In(HOUR_MS))), 0, true),
+        (StepAction::Wait(None), HOUR_MS, true),
+        (StepAction::Sleep(Due::In(HOUR_MS)), HOUR_MS, false),
+        (StepAction::Sleep(Due::In(5_000)), 0, false),
+        (steps::call(), 0, false),
+    ] {
+        for has_follower in [false, true] {
+            let mut shard = TestShard::default();
+            let id = shard.submit(keyed_job("a")).id;
+            let lease = shard.lease(id);
+            if has_follower {
+                shard.submit(keyed_job("a"));
+            }
+            let step = steps::step("a", action.clone());
+            shard.request(1, JobRequest::RecordSteps(lease, vec![step]));
+            shard.request(1, finish(lease, Report::Suspend));
+            let reply = shard.request(1, submission(NewJob { delay_ms, ..keyed_job("a") }, 0));
+            let rejection = JobReply::Submitted(vec![Err(JobRejection::KeyHeldBySleeper(id))]);
+            assert_eq!(reply == rejection, is_rejected, "{action:?}: {reply:?}");
+        }
+    }
 }
 
 #[test]

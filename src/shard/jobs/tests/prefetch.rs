@@ -56,7 +56,9 @@ fn timeout_and_attempt_count_from_first_heartbeat() {
     assert!(must_confirm, "the first worker may have died because of this job");
     for (elapsed_ms, is_timed_out) in [(9_000, false), (4_999, false), (1, true)] {
         let reply = shard.request(elapsed_ms, JobRequest::Heartbeat(lease, None));
-        assert!(matches!(reply, JobReply::Extended { cancel, .. } if cancel == is_timed_out));
+        assert!(
+            matches!(reply, JobReply::Extended { cancel, timed_out, .. } if [cancel, timed_out] == [is_timed_out; 2])
+        );
     }
     shard.request(20_000, JobRequest::Deadline(id));
     assert_eq!(shard.jobs()[&id].attempt, 2);

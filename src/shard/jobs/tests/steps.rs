@@ -13,7 +13,7 @@ use super::*;
 const GROUP: GroupId = GroupId(1);
 const NAMES: [&str; 2] = ["a", "b"];
 
-fn step(name: &str, action: StepAction) -> NewStep {
+pub(super) fn step(name: &str, action: StepAction) -> NewStep {
     NewStep { name: name.to_owned(), occurrence: 1, action, stays_pending: false }
 }
 
@@ -32,7 +32,7 @@ fn fail(attempts: Option<u32>) -> StepAction {
     }))
 }
 
-fn call() -> StepAction {
+pub(super) fn call() -> StepAction {
     let callback = Callback::new(Protocol::Queue, "q").unwrap();
     StepAction::Call(Box::new(Call {
         policy: Policy { callback, retry: Retry::default(), dead_letter: None },
