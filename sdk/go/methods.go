@@ -59,6 +59,8 @@ func (c *Client) GetTaskNextTimes(
 //
 // No attempt starts afterwards, but in_flight reports one that may still be delivered. Succeeds
 // if the task is already cancelled, and fails with too_late if it has succeeded or failed.
+//
+// To make a cancellation by key safe to repeat for a day, send an Idempotency-Key header.
 func (c *Client) CancelTask(ctx context.Context, id string) (*TaskCancelled, error) {
 	r := request{
 		method: "POST",
@@ -540,6 +542,8 @@ func (c *Client) UpdateJob(ctx context.Context, id string, params JobChange) (*R
 // A running job stays running until its worker has stopped it. The worker is notified at its
 // next heartbeat, and no further attempt starts. Succeeds if the job is already cancelled, and
 // fails with too_late if it has succeeded or failed.
+//
+// To make a cancellation by key safe to repeat for a day, send an Idempotency-Key header.
 func (c *Client) CancelJob(ctx context.Context, id string) (*JobCancelled, error) {
 	r := request{
 		method: "POST",
@@ -822,6 +826,8 @@ func (c *Client) UpdateRun(
 // No cancelled step starts after the response is sent, unless the response has in_progress set.
 // The finally steps still run. Fails with too_late if the run or step has already ended with
 // another outcome.
+//
+// To make a cancellation by key safe to repeat for a day, send an Idempotency-Key header.
 func (c *Client) CancelRun(
 	ctx context.Context,
 	id string,

@@ -365,6 +365,8 @@ func (s *stepState) rejectStaleCall(name string) {
 	}
 }
 
+// isHandlerGoroutine tells the handler from a goroutine that it has started. Both have the same
+// context, and Go has no goroutine IDs, so only the stack differs.
 func isHandlerGoroutine() bool {
 	return bytes.Contains(debug.Stack(), []byte("(*Lease).callHandler("))
 }

@@ -130,7 +130,7 @@ func TestTimeoutThatNodeSeesFirstIsNoCancellation(t *testing.T) {
 		return nil, ctx.Err()
 	}
 	client := newClient(t, Config{HTTPClient: intercept(delayPolls)})
-	job := NewJob{Timeout: timeout, Retry: &Retry{Attempts: 1}}
+	job := NewJob{Timeout: timeout, Retry: &RetryPolicy{Attempts: 1}}
 	startWorker(t, client, WorkerConfig{}, handler, job)
 	equal(t, <-causes, ErrJobTimeout)
 }

@@ -107,7 +107,11 @@ pub fn rejection(payload: &Payload, problem: Problem) -> Payload {
 
 /// Authorizes and validates a request. If it is forwarded, the receiving node does not repeat these
 /// checks.
-pub fn check(service: &Service, session: &Session, request: &Payload) -> Result<(), Problem> {
+pub(crate) fn check(
+    service: &Service,
+    session: &Session,
+    request: &Payload,
+) -> Result<(), Problem> {
     session.caller.check(operation(request).ok_or_else(|| not_a_request(request))?.permission)?;
     handlers::validate(&service.node, session, request)
 }

@@ -6,35 +6,95 @@
 
 use std::sync::Arc;
 
-use boomerang_core::{IdempotencyHash, ItemId};
+use boomerang_core::{IdempotencyHash, ItemId, RunRef};
 use boomerang_dispatch::propose::Proposal;
 use boomerang_shard::{Idempotency, Reply, Request};
+use boomerang_wire::operations::operation;
 use boomerang_wire::peer::{RememberTargetRequest, RememberTargetResponse};
+use boomerang_wire::problems::Code;
+use boomerang_wire::proto::boomerang_envelope::Payload;
+use boomerang_wire::proto::{
+    CancelJobRequest, CancelRunRequest, CancellationRequest, GetJobRequest, GetRunRequest,
+    GetTaskRequest,
+};
 use bytes::Bytes;
 
 use crate::Service;
 use crate::auth::sessions::Session;
+use crate::jobs::keys::unused_id;
 use crate::problem::Problem;
 use crate::routing::calls::call_leader;
 
 const IDEMPOTENCY_TTL_MS: u64 = 24 * 3600 * 1000;
 
-/// Returns the ID of the item that the first request with `idempotency_key` has found under
-/// `reference`, or `None` if it found nothing. `found` is what this request has found.
-pub async fn first_target(
+/// If `request` is a permitted cancellation by key, the request that reads the key's item.
+pub fn lookup_for(session: &Session, request: &Payload) -> Option<Payload> {
+    let (reference, lookup): (_, Payload) = match request {
+        Payload::CancellationRequest(CancellationRequest { task_id }) => {
+            (task_id, GetTaskRequest { task_id: task_id.clone(), ..Default::default() }.into())
+        }
+        Payload::CancelJobRequest(CancelJobRequest { job_id }) => {
+            (job_id, GetJobRequest { job_id: job_id.clone(), ..Default::default() }.into())
+        }
+        Payload::CancelRunRequest(CancelRunRequest { run_id, .. }) => {
+            (run_id, GetRunRequest { run_id: run_id.clone(), ..Default::default() }.into())
+        }
+        _ => return None,
+    };
+    let is_by_key = reference.starts_with(RunRef::KEY_PREFIX);
+    let is_permitted = session.caller.check(operation(request)?.permission).is_ok();
+    (is_by_key && is_permitted).then_some(lookup)
+}
+
+/// Replaces the key in `request` with the ID of the item that the first request with
+/// `idempotency_key` has found. `found` is the response to [`lookup_for`] this request.
+pub async fn pin_target(
     service: &Service,
     session: &Arc<Session>,
+    request: &mut Payload,
     idempotency_key: &str,
-    reference: &str,
-    found: Option<String>,
-) -> Result<Option<String>, Problem> {
-    let hash = IdempotencyHash::for_cancellation(session.caller.owner, idempotency_key, reference)?;
-    let unused_id = ItemId::new(0, hash.slot(), 0).to_string();
-    let item_id = found.unwrap_or_else(|| unused_id.clone());
-    let request = RememberTargetRequest { hash: Bytes::copy_from_slice(&hash.0), item_id };
-    let group = service.node.slots().group_of(hash.slot());
-    let first = call_leader(&service.node, session, group, request).await?.item_id;
-    Ok((first != unused_id).then_some(first))
+    found: Result<Box<Payload>, Problem>,
+) -> Result<(), Problem> {
+    let found = match found.map(|response| *response) {
+        Ok(Payload::GetTaskResponse(response)) => response.task.map(|task| task.task_id),
+        Ok(Payload::GetJobResponse(response)) => response.job.map(|job| job.job_id),
+        Ok(Payload::GetRunResponse(response)) => response.run.map(|run| run.run_id),
+        Ok(_) => unreachable!("the response type matches the lookup"),
+        Err(problem) if problem.code == Code::NotFound => None,
+        Err(problem) => return Err(problem),
+    };
+    let node = &service.node;
+    let owner = session.caller.owner;
+    // The row goes into the key's slot, so that the cancellation needs no other shard.
+    let (kind, slot, reference) = match request {
+        Payload::CancellationRequest(CancellationRequest { task_id }) => {
+            let key = &task_id[RunRef::KEY_PREFIX.len()..];
+            ("task", IdempotencyHash::for_task_key(owner, key)?.slot(), task_id)
+        }
+        Payload::CancelJobRequest(CancelJobRequest { job_id }) => {
+            ("job", unused_id(node, session, job_id)?.slot(), job_id)
+        }
+        Payload::CancelRunRequest(CancelRunRequest { run_id, .. }) => {
+            ("run", run_id.parse::<RunRef>()?.slot(owner.namespace), run_id)
+        }
+        _ => unreachable!("only a cancellation has a lookup"),
+    };
+    let target = format!("{kind} {reference}");
+    let hash = IdempotencyHash::for_cancellation(owner, idempotency_key, &target, slot)?;
+    let no_item = ItemId::new(0, slot, 0).to_string();
+    let item_id = found.unwrap_or_else(|| no_item.clone());
+    let remember = RememberTargetRequest { hash: Bytes::copy_from_slice(&hash.0), item_id };
+    let first = call_leader(node, session, node.slots().group_of(slot), remember).await?.item_id;
+    if first == no_item {
+        let client = &session.caller.client;
+        let text = format!(
+            "{kind} not found: client '{client}' had none with this key when the request was \
+             first sent"
+        );
+        return Err(Problem::new(Code::NotFound, text));
+    }
+    *reference = first;
+    Ok(())
 }
 
 /// Runs on the leader of the hash's slot.
@@ -49,8 +109,9 @@ pub(crate) async fn remember(
     let hash = IdempotencyHash(hash);
     let node = &service.node;
     let owner = session.caller.owner;
-    service.quotas.check_grace(owner)?;
-    let expires_ms = node.clock.now_ms() + IDEMPOTENCY_TTL_MS;
+    // No quota may prevent a cancellation, so far beyond it the target is only read.
+    let is_over = owner.usage_owners().iter().any(|owner| service.quotas.is_far_over_quota(*owner));
+    let expires_ms = if is_over { 0 } else { node.clock.now_ms() + IDEMPOTENCY_TTL_MS };
     let idempotency = Idempotency { hash, expires_ms, request_hash: None };
     let proposal = Proposal::Plain(Request::RememberTarget(owner, idempotency, id));
     match node.propose(session, node.slots().group_of(hash.slot()), proposal).await.await? {

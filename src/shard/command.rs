@@ -177,7 +177,7 @@ pub enum Request {
     Reseal(Box<crate::Reseal>),
     Erase(Box<EraseRequest>),
     /// Stores the item that a cancellation by key has found, unless an earlier request with this
-    /// idempotency key has stored one.
+    /// idempotency key has stored one. With a key that has expired, it only reads.
     RememberTarget(Owner, Idempotency, ItemId),
 }
 

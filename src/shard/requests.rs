@@ -67,7 +67,9 @@ impl Shard<'_, '_> {
         if let Some(first) = self.idempotency_row(idempotency)? {
             return Ok(Reply::Target(first.id));
         }
-        self.put_idempotency_key(idempotency, owner, id, 0, Vec::new())?;
+        if idempotency.expires_ms > self.meta.now_ms {
+            self.put_idempotency_key(idempotency, owner, id, 0, Vec::new())?;
+        }
         Ok(Reply::Target(id))
     }
 

@@ -251,11 +251,17 @@ impl IdempotencyHash {
         Ok(Self::of(&[&hash, &task.0, &[0xff]]).in_slot(task.slot()))
     }
 
-    /// Hashes the idempotency key of a request to cancel whatever `target` refers to.
-    pub fn for_cancellation(owner: Owner, key: &str, target: &str) -> Result<Self, Invalid> {
+    /// Hashes the idempotency key of a request to cancel whatever `target` refers to. The result
+    /// maps to `slot`.
+    pub fn for_cancellation(
+        owner: Owner,
+        key: &str,
+        target: &str,
+        slot: Slot,
+    ) -> Result<Self, Invalid> {
         let Self(hash) = Self::new(owner, key)?;
         // 0xfd never occurs in UTF-8, so this cannot collide with the hash of an idempotency key.
-        Ok(Self::of(&[&hash, target.as_bytes(), &[0xfd]]))
+        Ok(Self::of(&[&hash, target.as_bytes(), &[0xfd]]).in_slot(slot))
     }
 
     /// Overwrites the first 12 bits, which select the slot.

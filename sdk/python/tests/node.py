@@ -116,7 +116,7 @@ class BlockingEvents:
             self.run(iterator.aclose())
 
 
-class BlockingClient:
+class AsyncClientAdapter:
     """Adapts `AsyncBoomerang` to the interface of `Boomerang`."""
 
     def __init__(self, **options: Any) -> None:

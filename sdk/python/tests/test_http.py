@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any, Optional
 
 import pytest
-from node import ADMIN, CLIENT_OPTIONS, TIMEOUT, BlockingClient
+from node import ADMIN, CLIENT_OPTIONS, TIMEOUT, AsyncClientAdapter
 
 from boomerang_sdk import (
     AsyncBoomerang,
@@ -91,7 +91,7 @@ def serving(
             server.shutdown()
 
 
-@pytest.fixture(params=[Boomerang, BlockingClient])
+@pytest.fixture(params=[Boomerang, AsyncClientAdapter])
 def connect(request: pytest.FixtureRequest) -> Connect:
     def connect(url: str, **options: Any) -> Any:
         client = request.param(url=url, **CLIENT_OPTIONS | options)

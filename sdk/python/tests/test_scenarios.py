@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any, Optional
 
 import pytest
-from node import ADMIN, BlockingClient, Cluster, webhook_server
+from node import ADMIN, AsyncClientAdapter, Cluster, webhook_server
 from scenario_worker import ScenarioWorker
 
 from boomerang_sdk import (
@@ -73,7 +73,7 @@ def receiver() -> Iterator[str]:
 def cases() -> Iterator[Any]:
     for path in SCENARIOS:
         name = f"{path.parent.name}/{path.stem}"
-        yield pytest.param(path, BlockingClient, id=f"{name}-async")
+        yield pytest.param(path, AsyncClientAdapter, id=f"{name}-async")
         # The blocking client is generated from the async one. They differ only where they wait:
         # in workers, event streams and iterators.
         if path.parent.name in ("jobs", "steps") or path.stem in ("events", "list"):
@@ -97,7 +97,7 @@ def test_scenario(
     clients = {
         "admin": client_class(**options),
         "wrong_password": client_class(**options | {"password": "wrong"}),
-        "worker": ScenarioWorker(options, is_async=client_class is BlockingClient),
+        "worker": ScenarioWorker(options, is_async=client_class is AsyncClientAdapter),
     }
     for client in clients.values():
         request.addfinalizer(client.close)

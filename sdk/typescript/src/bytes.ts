@@ -62,13 +62,21 @@ export function randomKey(): string {
   return slotWindow.prefix + key;
 }
 
+function sortFields(json: string): string {
+  return JSON.stringify(JSON.parse(json), (_, value) =>
+    value && typeof value === "object" && !Array.isArray(value)
+      ? Object.fromEntries(Object.entries(value).sort(([a], [b]) => (a < b ? -1 : 1)))
+      : value,
+  );
+}
+
 /**
- * Returns a key for each text, from its digest and the number of equal texts before it. Its
+ * Returns a key for each JSON text, from its digest and the number of equal values before it. Its
  * position would not do: a repeated call may have other texts, or another order.
  */
 export async function deriveIdempotencyKeys(key: string, texts: string[]): Promise<string[]> {
   const hashes = await Promise.all(
-    texts.map((text) => crypto.subtle.digest("SHA-256", ENCODER.encode(text))),
+    texts.map((text) => crypto.subtle.digest("SHA-256", ENCODER.encode(sortFields(text)))),
   );
   const counts = new Map<string, number>();
   return hashes.map((hash) => {

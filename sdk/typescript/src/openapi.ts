@@ -928,6 +928,8 @@ export interface paths {
          * Cancel a task
          * @description No attempt starts afterwards, but `in_flight` reports one that may still be delivered. Succeeds
          *     if the task is already cancelled, and fails with `too_late` if it has succeeded or failed.
+         *
+         *     To make a cancellation by key safe to repeat for a day, send an `Idempotency-Key` header.
          */
         post: operations["cancel_task"];
         delete?: never;
@@ -1528,6 +1530,8 @@ export interface paths {
          * @description A running job stays `running` until its worker has stopped it. The worker is notified at its
          *     next heartbeat, and no further attempt starts. Succeeds if the job is already cancelled, and
          *     fails with `too_late` if it has succeeded or failed.
+         *
+         *     To make a cancellation by key safe to repeat for a day, send an `Idempotency-Key` header.
          */
         post: operations["cancel_job"];
         delete?: never;
@@ -1988,6 +1992,8 @@ export interface paths {
          * @description No cancelled step starts after the response is sent, unless the response has `in_progress` set.
          *     The `finally` steps still run. Fails with `too_late` if the run or step has already ended with
          *     another outcome.
+         *
+         *     To make a cancellation by key safe to repeat for a day, send an `Idempotency-Key` header.
          */
         post: operations["cancel_run"];
         delete?: never;

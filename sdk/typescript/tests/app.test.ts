@@ -124,6 +124,10 @@ test("a repeated step enqueues each payload once", async (t) => {
     sent.sort().join(", "),
     "mail ada, mail ada, mail bob, mail bob, mail cy, text ada, text bob",
   );
+  const untyped = defineJob<object, void>("untyped", { queue: `${queue}-out` });
+  await app.enqueueMany(untyped, [{ a: 1, b: 2 }], { idempotencyKey: "order" });
+  const [again] = await app.enqueueMany(untyped, [{ b: 2, a: 1 }], { idempotencyKey: "order" });
+  assert.equal(again!.duplicate, true);
 });
 
 test("a worker polls the queues of a workflow's handlers", async (t) => {

@@ -719,6 +719,7 @@ pub struct ApplicationKeyRow {
     pub unfinished: Vec<ItemId>,
     /// The job that finished last. It keeps older jobs from being retried, also once it is removed.
     pub last_finished: Option<ItemId>,
+    /// If set, `key:QUEUE/KEY` no longer refers to `last_finished`.
     pub is_last_finished_removed: bool,
     /// The number of retained jobs that have the key, and of their failure handlers.
     pub users: u64,

@@ -43,7 +43,7 @@ fn parse(text: &str) -> Result<(QueueName, &str), Problem> {
 }
 
 /// An ID that no job has, in the slot that a job with the key `key:QUEUE/KEY` would get.
-fn unused_id(node: &Node, session: &Session, text: &str) -> Result<ItemId, Problem> {
+pub(crate) fn unused_id(node: &Node, session: &Session, text: &str) -> Result<ItemId, Problem> {
     let (name, key) = parse(&text[PREFIX.len()..])?;
     let queue = Queue::existing_or_default(node, session.caller.owner.namespace, &name)?;
     let number = partition_of_key(key, queue.settings.partitions).unwrap_or(0);

@@ -73,9 +73,9 @@ pub(crate) fn rejection_to_problem(rejection: JobRejection, group: GroupId) -> P
         JobRejection::KeyHeldBySleeper(holder) => Problem::new(
             Code::Conflict,
             format!(
-                "key: the job {holder} has this key, and sleeps or waits for a signal until long \
-                 after the new job is due; `replace` does not end a job that has started, so first \
-                 cancel that job, signal it, or change its due time"
+                "key: the job {holder} has this key, and sleeps until long after the new job is \
+                 due; `replace` does not end a job that has started, so first cancel that job, or \
+                 change its due time"
             ),
         ),
         JobRejection::Ordered => ordered_conflict("priority"),
@@ -97,8 +97,8 @@ pub(crate) fn rejection_to_problem(rejection: JobRejection, group: GroupId) -> P
         JobRejection::Superseded(successor) => Problem::new(
             Code::Conflict,
             format!(
-                "key: the newer job {successor} has had this key since; to repeat the older work \
-                 anyway, create a new job"
+                "key: the newer job {successor} (which may no longer be retained) has had this \
+                 key since; to repeat the older work anyway, create a new job"
             ),
         ),
         JobRejection::Suspended => Problem::new(

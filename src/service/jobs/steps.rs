@@ -9,8 +9,8 @@ use std::cell::LazyCell;
 use std::sync::Arc;
 
 use boomerang_core::{
-    Callback, Due, GroupId, Invalid, ItemId, Permission, Policy, Protocol, QueueName, Retry, Tags,
-    check_limit, truncate_utf8,
+    Callback, Due, GroupId, Invalid, ItemId, Owner, Permission, Policy, Protocol, QueueName, Retry,
+    Tags, check_limit, truncate_utf8,
 };
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::{Key, RowKey};
@@ -172,7 +172,7 @@ fn validate_steps(
     let mut job = None;
     if has_calls || service.quotas.has_far_over_quota() {
         let row = read_leased_job(node, &lease)?;
-        service.quotas.check_grace(row.owner)?;
+        check_quota(service, row.owner)?;
         job = Some((lease.id, row));
     }
     let steps = steps_from_proto(node, session, &lease, job.as_ref(), request.steps)?;
@@ -233,6 +233,17 @@ fn as_read(step: &NewJobStep) -> Option<NewStep> {
         action: StepAction::Read(kind),
         stays_pending: step.stays_pending,
     })
+}
+
+/// Accepts steps and signals until the usage is twice the quota, because a job may need them to
+/// finish and free its quota.
+fn check_quota(service: &Service, owner: Owner) -> Result<(), Problem> {
+    if owner.usage_owners().iter().any(|owner| service.quotas.is_far_over_quota(*owner)) {
+        let text = "quota exceeded: the job's client or namespace uses more than twice its quota of \
+                    bytes; purge finished jobs, or raise the quota";
+        return Err(Problem::new(Code::LimitReached, text));
+    }
+    Ok(())
 }
 
 fn check_name(field: &str, name: &str) -> Result<(), Invalid> {
@@ -413,7 +424,7 @@ pub(crate) async fn signal(
     let job = Key::job(group, id).read(&node.store)?;
     let job = job.filter(|job| access_scope.contains(job.controller()));
     if let Some(job) = &job {
-        service.quotas.check_grace(job.owner)?;
+        check_quota(service, job.owner)?;
     }
     let signal = Signal { name, payload: payload.into(), idempotency_key };
     let request = match job.is_some_and(|job| signal.ends_wait(&job, node.clock.now_ms())) {

@@ -271,17 +271,6 @@ impl Quotas {
         self.far_over_quota.read().contains(&owner)
     }
 
-    /// Admits a small write until the usage is twice the byte quota. It is for steps, signals and
-    /// cancellations, which may be needed to end work and free its quota.
-    pub(crate) fn check_grace(&self, owner: Owner) -> Result<(), Problem> {
-        if owner.usage_owners().iter().any(|owner| self.is_far_over_quota(*owner)) {
-            let text = "quota exceeded: the client or its namespace uses more than twice its quota \
-                        of bytes; purge finished jobs, or raise the quota";
-            return Err(Problem::new(Code::LimitReached, text));
-        }
-        Ok(())
-    }
-
     /// Whether the cluster has no quotas.
     pub(crate) fn is_empty(&self) -> bool {
         self.is_empty.load(Ordering::Acquire)

@@ -23,9 +23,19 @@ use crate::usage::add;
 /// replaced without end, and the work of removing it.
 pub(super) const OTHER_IDEMPOTENCY_KEYS_MAX: usize = 100;
 
-/// How long after its due time a follower may have to wait for a sleep or a signal. Debouncing
-/// must work with a handler that pauses between its steps.
+/// How long after its due time a follower may have to wait for a sleep. Debouncing must work with a
+/// handler that pauses between its steps.
 const FOLLOWER_SLEEP_MS_MAX: u64 = 60_000;
+
+/// Whether the job's sleep would hold back a follower that is due at `due_ms` for too long. A wait
+/// does not count, because its signal may come at any time.
+pub(super) fn sleeps_past(job: &JobRow, due_ms: InstantMs) -> bool {
+    let limit_ms = due_ms.saturating_add(FOLLOWER_SLEEP_MS_MAX);
+    let mut pending = job.steps.iter().flat_map(|steps| steps.pending());
+    !job.cancelling
+        && pending
+            .any(|(_, kind, step)| kind == JobStepKind::Sleep && step.until_ms > Some(limit_ms))
+}
 
 /// The row that names the holder of the idempotency key `hash`, in the scope of the job `spec`.
 pub(super) fn holder_key(
@@ -59,28 +69,6 @@ impl Shard<'_, '_> {
         key: &str,
     ) -> Result<Option<ItemId>, StoreError> {
         Ok(self.job_key_row(partition, owner, key)?.and_then(|(_, row)| row.holder()))
-    }
-
-    /// The owner's started job with the key, if its sleep or wait would hold back a follower that is
-    /// due at `due_ms` for too long.
-    pub(super) fn sleeper_with_key(
-        &mut self,
-        partition: Partition,
-        owner: Owner,
-        key: &str,
-        due_ms: InstantMs,
-    ) -> Result<Option<ItemId>, StoreError> {
-        let row = self.job_key_row(partition, owner, key)?;
-        let Some(id) = row.and_then(|(_, row)| row.unfinished.first().copied()) else {
-            return Ok(None);
-        };
-        let job = self.rows.require(&Key::job(self.group, id))?;
-        self.entry_size.count_row(&job);
-        let limit_ms = due_ms.max(self.meta.now_ms).saturating_add(FOLLOWER_SLEEP_MS_MAX);
-        let sleeps = job.steps.iter().flat_map(|steps| steps.pending()).any(|(_, kind, step)| {
-            kind != JobStepKind::Call && step.until_ms.is_none_or(|until_ms| until_ms > limit_ms)
-        });
-        Ok((sleeps && !job.cancelling).then_some(id))
     }
 
     /// The job with the same key that has finished last, if it is newer than this one.

@@ -15,7 +15,7 @@ use boomerang_schema::rows::jobs::{
 use boomerang_wire::convert::job_input_with_payload;
 use bytes::Bytes;
 
-use super::keys::holder_key;
+use super::keys::{holder_key, sleeps_past};
 use super::{
     JobChange, JobRejection, JobReply, JobRequest, NewJob, OnConflict, ParentState, Retention,
     Submit, SubmitOutcome, Submitted, TRIM_BATCH_SIZE,
@@ -151,11 +151,6 @@ impl Shard<'_, '_> {
             return self.resubmit(id, submit.owner, &spec, &input, is_precancelled);
         }
         let due_ms = if due_ms > 0 { due_ms } else { self.meta.now_ms.saturating_add(delay_ms) };
-        if on_conflict == OnConflict::Replace
-            && let Some(id) = self.sleeper_with_key(partition, submit.owner, &spec.key, due_ms)?
-        {
-            return Ok(Err(JobRejection::KeyHeldBySleeper(id)));
-        }
         // The outcome, and the job whose content is replaced.
         let (outcome, replaced) = match self.job_key_holder(partition, submit.owner, &spec.key)? {
             None => (SubmitOutcome::Created, None),
@@ -179,6 +174,9 @@ impl Shard<'_, '_> {
                             self.rows.put(Key::job(self.group, id), &job);
                         }
                         return Ok(Ok(Submitted { id, job, outcome: SubmitOutcome::Duplicate }));
+                    }
+                    OnConflict::Replace if sleeps_past(&job, due_ms.max(self.meta.now_ms)) => {
+                        return Ok(Err(JobRejection::KeyHeldBySleeper(id)));
                     }
                     OnConflict::Replace if job.has_started() => (SubmitOutcome::Follower, None),
                     OnConflict::Replace => (SubmitOutcome::Replaced, Some((id, job))),

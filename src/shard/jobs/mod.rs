@@ -528,7 +528,7 @@ pub enum JobRejection {
     KeyHeld(ItemId),
     /// Like `KeyHeld`, whatever the request's `on_conflict`, because that job has another handler.
     KeyHeldByOtherHandler(ItemId),
-    /// A replacement would wait for this job, which sleeps or waits for a signal.
+    /// A replacement would wait for this job, which sleeps for long.
     KeyHeldBySleeper(ItemId),
     /// The job cannot get a priority, because it is in an ordered queue.
     Ordered,

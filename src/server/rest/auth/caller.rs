@@ -23,14 +23,14 @@ use boomerang_base::budget::Permit;
 use boomerang_base::trace::TraceContext;
 use boomerang_core::locks::Mutex;
 use boomerang_core::{ClientId, NamespaceId, QueueName};
-use boomerang_model::{KEY_PREFIX, SlotLeader};
+use boomerang_model::SlotLeader;
 #[cfg(not(test))]
 use boomerang_openapi::IntoParams;
 use boomerang_service::Service;
 use boomerang_service::api::{self, with_request_id};
 use boomerang_service::auth::Origin;
 use boomerang_service::auth::sessions::{SESSION_ID_BYTES, Session, SessionError};
-use boomerang_service::cancel_targets::first_target;
+use boomerang_service::cancel_targets::{lookup_for, pin_target};
 use boomerang_service::jobs::worker_batches::WorkerRequest;
 use boomerang_service::login::handshake::{SessionOptions, authenticate};
 use boomerang_service::login::logins::Login;
@@ -39,10 +39,7 @@ use boomerang_wire::PROTOCOL;
 use boomerang_wire::operations::{Request as Operation, operation};
 use boomerang_wire::problems::Code;
 use boomerang_wire::proto::boomerang_envelope::Payload;
-use boomerang_wire::proto::{
-    AuthHandshake, CancelJobRequest, CancelRunRequest, CancellationRequest, GetJobRequest,
-    GetRunRequest, GetTaskRequest, UniqueRequestId,
-};
+use boomerang_wire::proto::{AuthHandshake, UniqueRequestId};
 use data_encoding::HEXLOWER;
 use futures::future::BoxFuture;
 use hmac::{Hmac, KeyInit, Mac};
@@ -479,9 +476,14 @@ impl HttpCaller {
             Some(location) => Failure::redirect(problem, location),
             None => Failure::of_request(message, problem),
         };
-        if let Some(key) = self.idempotency_key.as_ref().filter(|key| !key.is_empty()) {
+        if let Some(key) = self.idempotency_key.as_ref().filter(|key| !key.is_empty())
+            && let Some(lookup) = lookup_for(&self.session, &request)
+        {
+            let service = &self.rest.service;
             let key = String::from_utf8_lossy(key.as_bytes());
-            Box::pin(self.fix_cancellation_target(&mut request, &key)).await.map_err(to_failure)?;
+            let found = self.memory.call(service, &self.session, lookup, self.trace).await;
+            let pinned = pin_target(service, &self.session, &mut request, &key, found);
+            Box::pin(pinned).await.map_err(to_failure)?;
         }
         // A client's page token starts with a hash of the list's filter. Check and remove the hash
         // here, and add it to the response's page tokens below.
@@ -491,55 +493,6 @@ impl HttpCaller {
         let mut response = result.map_err(to_failure)?;
         page_filter.bind(&mut response);
         Ok(response)
-    }
-
-    /// If `request` cancels by key, replaces that with the ID of the item that the first request with
-    /// `idempotency_key` has found.
-    async fn fix_cancellation_target(
-        &self,
-        request: &mut Payload,
-        idempotency_key: &str,
-    ) -> Result<(), Problem> {
-        let service = &self.rest.service;
-        let is_allowed = api::check(service, &self.session, request).is_ok();
-        let (kind, reference, lookup): (_, _, Payload) = match request {
-            Payload::CancellationRequest(CancellationRequest { task_id }) => {
-                let lookup = GetTaskRequest { task_id: task_id.clone(), ..Default::default() };
-                ("task", task_id, lookup.into())
-            }
-            Payload::CancelJobRequest(CancelJobRequest { job_id }) => {
-                let lookup = GetJobRequest { job_id: job_id.clone(), ..Default::default() };
-                ("job", job_id, lookup.into())
-            }
-            Payload::CancelRunRequest(CancelRunRequest { run_id, .. }) => {
-                let lookup = GetRunRequest { run_id: run_id.clone(), ..Default::default() };
-                ("run", run_id, lookup.into())
-            }
-            _ => return Ok(()),
-        };
-        if !is_allowed || !reference.starts_with(KEY_PREFIX) {
-            return Ok(());
-        }
-        let found = match self.memory.call(service, &self.session, lookup, self.trace).await {
-            Ok(response) => match *response {
-                Payload::GetTaskResponse(response) => response.task.map(|task| task.task_id),
-                Payload::GetJobResponse(response) => response.job.map(|job| job.job_id),
-                Payload::GetRunResponse(response) => response.run.map(|run| run.run_id),
-                _ => unreachable!("the response type matches the request type"),
-            },
-            Err(problem) if problem.code == Code::NotFound => None,
-            Err(problem) => return Err(problem),
-        };
-        let target = format!("{kind} {reference}");
-        let first = first_target(service, &self.session, idempotency_key, &target, found).await?;
-        *reference = first.ok_or_else(|| {
-            let text = format!(
-                "{kind} not found: client '{}' had none with this key when the request was first sent",
-                self.session.caller.client
-            );
-            Problem::new(Code::NotFound, text)
-        })?;
-        Ok(())
     }
 
     /// Like [`Self::call`] for each of a worker's requests. See [`api::call_each`].

@@ -189,6 +189,8 @@ async fn count_tasks(caller: HttpCaller, mut query: QueryString) -> Result<Respo
 ///
 /// No attempt starts afterwards, but `in_flight` reports one that may still be delivered. Succeeds
 /// if the task is already cancelled, and fails with `too_late` if it has succeeded or failed.
+///
+/// To make a cancellation by key safe to repeat for a day, send an `Idempotency-Key` header.
 #[endpoint(
     post, path = "/v1/tasks/{id}/cancel", tag = "tasks",
     params(TaskPath),
@@ -910,6 +912,8 @@ async fn get_job(
 /// A running job stays `running` until its worker has stopped it. The worker is notified at its
 /// next heartbeat, and no further attempt starts. Succeeds if the job is already cancelled, and
 /// fails with `too_late` if it has succeeded or failed.
+///
+/// To make a cancellation by key safe to repeat for a day, send an `Idempotency-Key` header.
 #[endpoint(
     post, path = "/v1/jobs/{id}/cancel", tag = "jobs",
     params(JobPath, JobQuery),
@@ -1580,6 +1584,8 @@ async fn get_run_history(
 /// No cancelled step starts after the response is sent, unless the response has `in_progress` set.
 /// The `finally` steps still run. Fails with `too_late` if the run or step has already ended with
 /// another outcome.
+///
+/// To make a cancellation by key safe to repeat for a day, send an `Idempotency-Key` header.
 #[endpoint(
     post, path = "/v1/runs/{id}/cancel", tag = "runs",
     params(RunPath, RunQuery),

@@ -233,6 +233,32 @@ fn openapi_names_do_not_collide_with_generated_code() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn repeated_cancellation_by_key_spares_newer_work() {
+    let server = TestServer::start().await;
+    let mut keyed_task = task();
+    keyed_task["key"] = json!("k");
+    for (resource, item) in [("tasks", keyed_task), ("jobs", json!({"handler": "h", "key": "k"}))] {
+        let create = async || {
+            server.call("shop", Method::POST, &format!("/v1/{resource}"), &[], &item).await
+        };
+        let cancel = async |client, idempotency_key| {
+            let path = format!("/v1/{resource}/key:k/cancel");
+            let headers = [("idempotency-key", idempotency_key)];
+            server.call(client, Method::POST, &path, &headers, &Value::Null).await.status
+        };
+        assert_eq!(cancel("shop", "early").await, StatusCode::NOT_FOUND);
+        create().await;
+        assert_eq!(cancel("visitor", "first").await, StatusCode::FORBIDDEN);
+        assert_eq!(cancel("shop", "first").await, StatusCode::OK);
+        let newer = create().await;
+        assert_eq!(newer.status, StatusCode::CREATED);
+        assert_eq!(cancel("shop", "early").await, StatusCode::NOT_FOUND);
+        assert_eq!(cancel("shop", "first").await, StatusCode::OK);
+        assert_ne!(server.get(newer.header("location")).await.body["state"], "cancelled");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn task_lifecycle() {
     let server = TestServer::start().await;
     let key = [("idempotency-key", "order-7")];

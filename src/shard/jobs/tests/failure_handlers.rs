@@ -86,8 +86,8 @@ fn replacement_does_not_follow_a_job_that_sleeps_for_long() {
     const HOUR_MS: u64 = 3_600_000;
     for (action, delay_ms, is_rejected) in [
         (StepAction::Sleep(Due::In(HOUR_MS)), 0, true),
-        (StepAction::Wait(Some(Due::In(HOUR_MS))), 0, true),
-        (StepAction::Wait(None), HOUR_MS, true),
+        (StepAction::Wait(Some(Due::In(HOUR_MS))), 0, false),
+        (StepAction::Wait(None), 0, false),
         (StepAction::Sleep(Due::In(HOUR_MS)), HOUR_MS, false),
         (StepAction::Sleep(Due::In(5_000)), 0, false),
         (steps::call(), 0, false),
@@ -104,7 +104,8 @@ fn replacement_does_not_follow_a_job_that_sleeps_for_long() {
             shard.request(1, finish(lease, Report::Suspend));
             let reply = shard.request(1, submission(NewJob { delay_ms, ..keyed_job("a") }, 0));
             let rejection = JobReply::Submitted(vec![Err(JobRejection::KeyHeldBySleeper(id))]);
-            assert_eq!(reply == rejection, is_rejected, "{action:?}: {reply:?}");
+            // A follower that waits in any case must get the newest content.
+            assert_eq!(reply == rejection, is_rejected && !has_follower, "{action:?}: {reply:?}");
         }
     }
 }

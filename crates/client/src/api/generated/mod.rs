@@ -30,6 +30,8 @@ impl Client {
     /// No attempt starts afterwards, but `in_flight` reports one that may still be delivered.
     /// Succeeds if the task is already cancelled, and fails with `too_late` if it has succeeded or
     /// failed.
+    ///
+    /// To make a cancellation by key safe to repeat for a day, send an `Idempotency-Key` header.
     pub async fn cancel_task(&self, id: &str) -> Result<TaskCancelled> {
         let mut request = proto::CancellationRequest::default();
         request.task_id = id.to_owned();
@@ -332,6 +334,8 @@ impl Client {
     /// A running job stays `running` until its worker has stopped it. The worker is notified at its
     /// next heartbeat, and no further attempt starts. Succeeds if the job is already cancelled, and
     /// fails with `too_late` if it has succeeded or failed.
+    ///
+    /// To make a cancellation by key safe to repeat for a day, send an `Idempotency-Key` header.
     pub async fn cancel_job(&self, id: &str) -> Result<JobCancelled> {
         let mut request = proto::CancelJobRequest::default();
         request.job_id = id.to_owned();
@@ -593,6 +597,8 @@ impl Client {
     /// No cancelled step starts after the response is sent, unless the response has `in_progress`
     /// set. The `finally` steps still run. Fails with `too_late` if the run or step has already
     /// ended with another outcome.
+    ///
+    /// To make a cancellation by key safe to repeat for a day, send an `Idempotency-Key` header.
     pub async fn cancel_run(
         &self,
         id: &str,
