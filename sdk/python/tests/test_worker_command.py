@@ -28,6 +28,11 @@ from boomerang_sdk import App
 app = App()
 async_app = App()
 
+def wait_for_gate():
+    open("entered", "w").close()
+    while not os.path.exists("gate"):
+        time.sleep(0.01)
+
 @app.job()
 def act(ctx, action):
     children = [subprocess.Popen(["sleep", "600"]).pid] if action in ("hang", "ignore") else []
@@ -45,11 +50,15 @@ def act(ctx, action):
     if action == "version":
         return VERSION
     if action == "late":
-        while not os.path.exists("gate"):
-            time.sleep(0.01)
+        wait_for_gate()
         return os.getpid()
     if action == "steps":
         ctx.sleep("1ms")
+    if action == "catch":
+        try:
+            ctx.step("wait", wait_for_gate)
+        except Exception:
+            open("caught", "w").close()
     while action == "gate" and not os.path.exists("gate"):
         ctx.check()
         time.sleep(0.01)
@@ -90,8 +99,8 @@ class Harness(ExitStack):
         self.client.put_queue(self.queue, on_worker_dead="wait", retry={"attempts": 1})
         (directory / "apps.py").write_text(APPS)
 
-    def start(self, *arguments: str) -> subprocess.Popen[bytes]:
-        common = ["--queue", self.queue, "--heartbeat-interval", "200ms"]
+    def start(self, *arguments: str, heartbeat_interval: str = "200ms") -> subprocess.Popen[bytes]:
+        common = ["--queue", self.queue, "--heartbeat-interval", heartbeat_interval]
         return self.enter_context(worker_command(self.url, self.directory, *arguments, *common))
 
     def extend_apps(self, code: str) -> None:
@@ -195,6 +204,17 @@ def test_handler_that_obeys_a_stop_keeps_its_process(harness: Harness, app: str,
     assert (pid == worker.pid) == (mode == "--concurrency")
     worker.terminate()
     assert worker.wait(TIMEOUT) == 0 and not is_running(pid)
+
+
+def test_cancellation_during_a_step_is_not_the_failure_of_that_step(harness: Harness) -> None:
+    # No heartbeat comes first, so the response to the step's result reports the cancellation.
+    harness.start("apps:app", "--processes", "1", heartbeat_interval="10s")
+    cancelled = harness.enqueue("catch")
+    wait_until((harness.directory / "entered").exists)
+    harness.client.cancel_job(cancelled)
+    (harness.directory / "gate").touch()
+    assert harness.finished(cancelled).state == "cancelled"
+    assert not (harness.directory / "caught").exists()
 
 
 @pytest.mark.parametrize("app", ["app", "async_app", "mixed_app"])

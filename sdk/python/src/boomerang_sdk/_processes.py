@@ -354,8 +354,8 @@ class _RemoteLease:
     def _stop_if_due(self) -> None:
         self._forward("_stop_if_due")
 
-    def _cancel(self) -> None:
-        self._forward("_cancel")
+    def _cancel(self, timed_out: bool) -> None:
+        self._forward("_cancel", timed_out)
 
     def _lose(self) -> None:
         self._forward("_lose")
