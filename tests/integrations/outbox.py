@@ -160,3 +160,12 @@ class DelayingProxy(HttpServer):
     def release(self):
         self._released.set()
         until("the held request to be executed", self._forwarded.is_set)
+
+
+class RejectingProxy(DelayingProxy):
+    """Rejects the requests whose path contains `text`, as nginx does for a path traversal."""
+
+    def _handle(self, request, body):
+        if self._text in request.path:
+            return 400, b"<h1>Bad Request</h1>"
+        return super()._handle(request, body)

@@ -18,7 +18,7 @@ from pathlib import Path
 import psycopg
 from harness import PASSWORD, ROOT, TIMEOUT_SECONDS, run, until
 from nodes import FULL_SIZE, Cluster
-from outbox import DelayingProxy, Outbox, Receiver, call, task
+from outbox import DelayingProxy, Outbox, Receiver, RejectingProxy, call, task
 from postgresql import PROGRAM, PgBouncer, Postgres, Service
 
 SLEEPING_WORKFLOW = {"steps": [{"id": "wait", "sleep": "1d"}], "allow_starter": ["cancel"]}
@@ -260,6 +260,12 @@ class RelayTest(unittest.TestCase):
         call(self.app, "create_task", task(key="k", name="new"))
         self.overtake_stalled_relay("/cancel")
         self.assertEqual(self.outbox.states(), [("new", "scheduled"), ("old", "cancelled")])
+
+    def test_cancel_that_cannot_be_sent_is_no_outage(self):
+        for key in ("1/../../../x", "k" * 70_000):
+            call(self.app, "cancel_task", key)
+        self.outbox.start_relay(through=RejectingProxy(self.addCleanup, self.cluster, "%2E%2E"))
+        until("both rows to fail", lambda: len(self.outbox.errors("code")) == 2)
 
     def test_rows_that_a_failover_brings_back_have_no_second_effect(self):
         for seed in range(3):

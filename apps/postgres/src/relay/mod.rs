@@ -5,10 +5,9 @@
 //! processes. A relay can stall at any point and continue after its lease has ended, so leases only
 //! avoid repeated work. These rules make each row take effect once, and in order:
 //!
-//! - A create request is a function of its row and has an idempotency key, so a repeat is harmless.
+//! - A request is a function of its row and has an idempotency key, so a repeat is harmless. For a
+//!   cancel, the cluster remembers which item it has found, so a repeat cannot hit a newer one.
 //! - Only the first row of a key can be claimed. The next one waits until the first is deleted.
-//! - A cancel takes two rounds. The first stores the ID of the key's holder in the row, and the
-//!   second cancels that ID. A late or repeated request therefore cannot hit a newer item.
 //! - A claim is durable. If it expires, or a response is lost, its rows are marked as sent. A
 //!   marked row is not sent again if its idempotency key may have expired.
 //!

@@ -13,6 +13,8 @@ use serde_json::value::RawValue;
 
 use super::outbox::Row;
 
+/// More than any valid key and name need, and less than proxies accept.
+const CANCEL_PATH_BYTES_MAX: usize = 4096;
 /// The default `idempotency_ttl` of a task, and that of a cancel. Runs are retained for longer.
 pub const IDEMPOTENCY_TTL: Duration = Duration::from_secs(24 * 3600);
 /// The lowest `keep` that a queue can have.
@@ -67,15 +69,18 @@ pub fn build(row: &Row, json: &str) -> Result<Request, String> {
         let value = |name| encode(&text(&fields, name).unwrap_or_default());
         let query = scope.map(|name| format!("?{name}={}", value(name))).unwrap_or_default();
         let path = format!("/v1/{}/key:{}/cancel{query}", resource.plural(), value("key"));
-        Request::Cancel { path }
+        match path.len() <= CANCEL_PATH_BYTES_MAX {
+            true => Ok(Request::Cancel { path }),
+            false => Err("the key, queue or workflow name is too long".to_owned()),
+        }
     };
     Ok(match row.operation.as_str() {
         "create_task" => create(Resource::Task),
         "create_job" => create(Resource::Job),
         "start_workflow" => create(Resource::Run),
-        "cancel_task" => cancel(Resource::Task, None),
-        "cancel_job" => cancel(Resource::Job, Some("queue")),
-        "cancel_run" => cancel(Resource::Run, Some("workflow")),
+        "cancel_task" => cancel(Resource::Task, None)?,
+        "cancel_job" => cancel(Resource::Job, Some("queue"))?,
+        "cancel_run" => cancel(Resource::Run, Some("workflow"))?,
         other => return Err(format!("unknown operation '{other}'; upgrade the relay")),
     })
 }

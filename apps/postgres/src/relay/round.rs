@@ -264,6 +264,7 @@ impl<'a> Round<'a> {
         if self.started.elapsed() + REQUEST_TIMEOUT > LEASE {
             return Err(transient("not sent, because earlier requests took too long", false));
         }
+        let is_cancel = matches!(content, Content::IdempotencyKey(_));
         let response =
             self.api.send_once(self.server, method, path, content, REQUEST_TIMEOUT).await;
         let response = response.map_err(|error| self.outage(&error.text, error.was_sent))?;
@@ -275,6 +276,13 @@ impl<'a> Round<'a> {
         Err(match status {
             StatusCode::PAYLOAD_TOO_LARGE if problem.code.is_empty() => {
                 invalid("invalid_request", "a proxy rejected the request as too large")
+            }
+            // A proxy may refuse a key in a path, such as one that looks like a path traversal.
+            StatusCode::BAD_REQUEST if problem.code.is_empty() && is_cancel => {
+                match check_access(self.api, self.server).await {
+                    Ok(()) => invalid("invalid_request", "a proxy rejected the key"),
+                    Err(error) => self.outage(&error, false),
+                }
             }
             _ if problem.code.is_empty() => {
                 self.outage(&format!("a proxy responded {status}"), !status.is_client_error())
