@@ -289,6 +289,11 @@ impl Service {
         self.backup.step(None, request).await.unwrap_or_else(BackupResponse::rejecting)
     }
 
+    /// Whether the session's namespace has been erased.
+    pub fn is_erased(&self, session: &Session) -> bool {
+        self.node.check_not_erased(&session.caller).is_err()
+    }
+
     /// The `origin` that a backup of this cluster gets.
     pub fn backup_origin(&self) -> String {
         backup::origin_of(&self.node)

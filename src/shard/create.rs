@@ -145,6 +145,10 @@ impl Shard<'_, '_> {
         let is_paused = old_cursor.is_some_and(CursorRow::is_paused);
         let mut cursor = self.occurrence_cursor(&task, 0, timing, is_paused);
         cursor.note = old_cursor.and_then(|old| old.note.clone());
+        // The schedule continues from its position in the backup, which may be long past.
+        if task.is_recurring() && previous.as_ref().is_some_and(|old| self.may_be_overdue(old)) {
+            cursor.created_ms = Some(0);
+        }
         let due_ms = if is_paused { NEVER } else { start_ms };
         let reply = match old_cursor {
             Some(_) => Reply::Replaced { id, due_ms },

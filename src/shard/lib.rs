@@ -791,7 +791,7 @@ fn first_attempt(due_ms: InstantMs, occurrence: u64) -> CursorRow {
         wait: WaitState::None,
         expires_ms: None,
         skips: 0,
-        kept_ms: None,
+        created_ms: None,
     }
 }
 

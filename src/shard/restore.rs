@@ -29,6 +29,7 @@ use boomerang_faults::Fault;
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
 use boomerang_schema::overlay::{Rows, Write};
+use boomerang_schema::rows::erasure::ErasingRow;
 use boomerang_schema::rows::restore::{OverdueAction, RestoreState, Resume};
 use boomerang_schema::rows::{
     AccessMetaRow, CursorRow, OccurrenceEnd, OwnedRow, Redacted, ShardMetaRow, TaskRow,
@@ -74,7 +75,8 @@ pub fn restored_rows(
     if now_ms <= owned.fence_base {
         owned.fence_base += FENCE_RAISE_WITHOUT_CLOCK;
     }
-    fence_off(&mut meta, &mut owned, now_ms);
+    let erasing = Key::erasing(group).read(rows)?.unwrap_or_default();
+    fence_off(&mut meta, &mut owned, &erasing, now_ms);
     Ok(vec![
         Key::shard_meta(group).put(meta.format, &meta),
         Key::owned(group).put(meta.format, &owned),
@@ -83,9 +85,15 @@ pub fn restored_rows(
 
 /// Accounts for any token issued, and any task dispatched, up to `now_ms` by a leader whose log
 /// entries were lost.
-fn fence_off(meta: &mut ShardMetaRow, owned: &mut OwnedRow, now_ms: InstantMs) {
+fn fence_off(
+    meta: &mut ShardMetaRow,
+    owned: &mut OwnedRow,
+    erasing: &ErasingRow,
+    now_ms: InstantMs,
+) {
     meta.watermark_ms = meta.watermark_ms.max(now_ms);
     meta.rollback_ms = now_ms;
+    meta.erasing_version_at_rollback = erasing.version;
     // The target of a migration may have copied writes that this shard has lost.
     owned.outgoing.take_if(|outgoing| outgoing.number > owned.last_migration);
     if !Fault::KeepRestoredFence.is_on() {
@@ -126,7 +134,7 @@ pub fn is_restored_task(
     // A retried task keeps its ID, and is first due at the time of the retry.
     let is_retried = task.parent_task() == Some(id);
     let created_ms = if is_retried { task.first_due_ms } else { id.created_at() };
-    cursor.kept_ms.unwrap_or(created_ms) < restore.restored_ms && !task.kind.is_internal()
+    cursor.created_ms.unwrap_or(created_ms) < restore.restored_ms && !task.kind.is_internal()
 }
 
 /// Returns the resume if the task is overdue and the operator chose not to fire overdue tasks.
@@ -170,7 +178,8 @@ impl Shard<'_, '_> {
             self.skip_feed_versions()?;
         } else {
             let mut owned = owned_slots(self.owned.clone(), self.group, initial_shards);
-            fence_off(self.meta, &mut owned, now_ms);
+            let erasing = self.rows.get(&Key::erasing(self.group))?.unwrap_or_default();
+            fence_off(self.meta, &mut owned, &erasing, now_ms);
             self.set_owned_slots(owned, Some(now_ms));
         }
         Ok(Reply::Done)
@@ -227,15 +236,20 @@ impl Shard<'_, '_> {
         Ok(Reply::Settled)
     }
 
-    /// Makes a one-time task from the backup count as new, if it could still be skipped as overdue.
-    /// A create request has returned it instead of adding a task.
-    pub(crate) fn keep_restored(&mut self, ExistingTask { id, task, cursor }: &ExistingTask) {
+    /// Whether the task is from the backup, and could still be skipped as overdue.
+    pub(crate) fn may_be_overdue(&self, ExistingTask { id, task, cursor }: &ExistingTask) -> bool {
         let is_paused = self.meta.restore.is_some_and(|restore| {
             restore.is_paused() && is_restored_task(restore, *id, task, cursor)
         });
-        let is_overdue = resume_if_overdue(self.meta.restore, *id, task, cursor).is_some();
-        if (is_paused || is_overdue) && !task.is_recurring() {
-            let kept = CursorRow { kept_ms: Some(self.meta.now_ms), ..cursor.clone() };
+        is_paused || resume_if_overdue(self.meta.restore, *id, task, cursor).is_some()
+    }
+
+    /// Makes a one-time task count as new, because a create request has returned it instead of
+    /// adding a task.
+    pub(crate) fn keep_restored(&mut self, holder: &ExistingTask) {
+        let ExistingTask { id, task, cursor } = holder;
+        if !task.is_recurring() && self.may_be_overdue(holder) {
+            let kept = CursorRow { created_ms: Some(self.meta.now_ms), ..cursor.clone() };
             self.reschedule(*id, task, cursor, &kept);
         }
     }

@@ -213,6 +213,9 @@ impl Shard<'_, '_> {
         if cursor.awaited_child() != Some(target) {
             self.link_target(id, &task, target)?;
         }
+        if notification.is_partly_undone {
+            self.record_partly_undone_child(&task, target)?;
+        }
         self.settle(Settle {
             id,
             occurrence: waiter.occurrence,

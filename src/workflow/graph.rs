@@ -281,13 +281,18 @@ impl Items {
 }
 
 impl FanOutSpec {
-    /// If `for_each` is the combined output of another fan-out, and that output is too large for
-    /// one value, returns that step. Each item is then the output of one of its children.
-    pub fn oversized_source(&self, scope: &Scope) -> Option<StepNumber> {
+    /// If `for_each` is the whole output of another step, returns that step.
+    pub fn source(&self) -> Option<StepNumber> {
         let reference = self.list.sole_placeholder()?.sole_placeholder()?;
         let Source::Output(step) = reference.source else { return None };
-        let is_oversized = scope.steps.get(&step)?.child_outputs.is_some();
-        (is_oversized && reference.path.is_empty() && self.templates.is_empty()).then_some(step)
+        (reference.path.is_empty() && self.templates.is_empty()).then_some(step)
+    }
+
+    /// The [source](Self::source), if it is a fan-out whose combined output is too large for one
+    /// value. Each item is then the output of one of its children.
+    pub fn oversized_source(&self, scope: &Scope) -> Option<StepNumber> {
+        let step = self.source()?;
+        scope.steps.get(&step)?.child_outputs.is_some().then_some(step)
     }
 
     /// Returns the complete list of child steps: at most 10,000, with less than 128 KiB of items in

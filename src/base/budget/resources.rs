@@ -153,6 +153,10 @@ resources! {
         /// up to 5 seconds, and then fails with `overloaded`.
         record_readers: fixed(16),
 
+        /// Lists of queues and alarms that are reading the partitions of 8 queues. They take turns,
+        /// and fail with `overloaded` after waiting for 5 seconds.
+        queue_reads: Size { spare: 1, ..fixed(3) },
+
         /// Threads that compile workflow definitions and preview schedules. A request waits for up
         /// to 5 seconds, and then fails with `overloaded`. Even the smallest node has one thread.
         compilers: items(2, 48 * MIB, 2),

@@ -443,7 +443,16 @@ pub(super) fn node_states(view: &View, cluster: &Cluster, is_lost: impl Fn(u64) 
             },
         )
     };
-    view.known_nodes().into_iter().map(state).collect()
+    let mut nodes: Nodes = view.known_nodes().into_iter().map(state).collect();
+    // The planner would take the replicas from a node that it does not know, without any grace.
+    for &node_id in view.down.keys() {
+        nodes.entry(node_id).or_insert_with(|| NodeState {
+            zone: cluster.node(node_id).map(|info| info.zone).unwrap_or_default(),
+            lost: is_lost(node_id),
+            ..NodeState::default()
+        });
+    }
+    nodes
 }
 
 /// Whether the cluster's groups are older than the rows in etcd, for example because etcd lost its

@@ -214,8 +214,11 @@ impl View {
     pub fn update_down_nodes(&mut self) {
         let since = Instant::now();
         let since_ms = wall_ms();
+        // After etcd has lost its data, a node can be in the rebuilt rows before it claims its ID.
+        let replicas = self.groups.values().flat_map(|row| &row.value.replicas);
+        let all_nodes = self.ids.keys().copied().chain(replicas.map(|replica| replica.node_id));
         let down_nodes: BTreeSet<u64> =
-            self.ids.keys().filter(|node| !self.nodes.contains_key(node)).copied().collect();
+            all_nodes.filter(|node| !self.nodes.contains_key(node)).collect();
         self.down.retain(|node, _| down_nodes.contains(node));
         for node in down_nodes {
             self.down.entry(node).or_insert(DownSince { since, since_ms });

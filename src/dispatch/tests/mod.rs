@@ -931,7 +931,7 @@ fn paused_task_under_previous_watermark_may_be_in_flight() {
     for (n, in_flight_due_ms) in [(1, Some(1_500)), (2, Some(1_501)), (3, None)] {
         fixture.store_task(n, in_flight_due_ms.unwrap_or(1_200));
         let paused = CursorRow {
-            kept_ms: None,
+            created_ms: None,
             due_ms: NEVER,
             occurrence: 0,
             attempt: 1,

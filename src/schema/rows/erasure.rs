@@ -63,8 +63,10 @@ pub struct Erasure {
     pub client: ClientId,
     pub started_ms: InstantMs,
     pub updated_ms: InstantMs,
-    /// The [`ErasuresRow::version`] with which the deletion ended, or 0. A node has no erased data
-    /// on its disk once it has completed a cleanup with at least this number.
+    /// The [`ErasuresRow::version`] with which the deletion ended, or 0.
+    pub scanned_version: u64,
+    /// Like `scanned_version`, but raised after a rollback. A node has no erased data on its disk
+    /// once it has completed a cleanup with at least this number.
     pub cleanup: u64,
     pub progress: ErasureProgress,
 }

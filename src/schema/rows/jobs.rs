@@ -200,6 +200,8 @@ pub struct JobRow {
     /// The failure handler that a retry has cancelled, until it has stopped. Meanwhile, this job
     /// starts neither an attempt nor another failure handler.
     pub stopping_handler: Option<ItemId>,
+    /// Whether `failure_handler_job` has yet to stop, and a workflow run waits for that.
+    pub run_awaits_handler: bool,
     /// `None` until the job has a step or a signal.
     pub steps: Option<Box<JobSteps>>,
 }
@@ -231,6 +233,13 @@ impl JobRow {
     /// Whether the job and its children have ended.
     pub fn has_stopped(&self) -> bool {
         self.state.has_ended() && !self.has_pending_calls()
+    }
+
+    /// Whether the job's waiter may learn that it has ended. A run also waits for the failure
+    /// handler, which could otherwise undo what the run's compensations or its retry do.
+    pub fn is_reportable(&self) -> bool {
+        let has_handler = self.run_awaits_handler || self.stopping_handler.is_some();
+        self.has_stopped() && !(has_handler && self.spec.run.is_some())
     }
 
     /// The key whose next job must wait for this one, although this one does not hold it: this is
@@ -299,6 +308,7 @@ impl JobRow {
         self.pending_notifications > 0
             || self.has_pending_calls()
             || self.stopping_handler.is_some()
+            || self.run_awaits_handler
     }
 
     /// Whether the job has an [`EndedRow`], so that the queue's retention applies to it.

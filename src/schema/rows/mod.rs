@@ -314,6 +314,8 @@ pub struct Notification {
     pub failure: Option<Failure>,
     /// The number of attempts that a job has made after its first.
     pub retries: u32,
+    /// See [`workflows::Progress::is_partly_undone`].
+    pub is_partly_undone: bool,
 }
 
 impl Notification {
@@ -386,9 +388,9 @@ pub struct CursorRow {
     /// How many times in a row the task has skipped or merged due times to reach its next
     /// occurrence. Pauses do not count.
     pub skips: u8,
-    /// When a create request with the task's key returned this task from a backup. The task then
-    /// stands for that request, so it is not skipped as overdue.
-    pub kept_ms: Option<InstantMs>,
+    /// Replaces the task's creation time in deciding whether it is from a backup. A task that a
+    /// create request has kept counts as new, and a schedule that continues a restored one as old.
+    pub created_ms: Option<InstantMs>,
 }
 
 /// What an attempt waits for, apart from its due time. Stored by position: add variants only at the
@@ -897,6 +899,8 @@ pub struct ShardMetaRow {
     /// When the shard was last restored from a backup or recovered from a lost quorum; 0 if never.
     /// In the system shard, the latest recovery that any shard has reported.
     pub rollback_ms: InstantMs,
+    /// The version of a data shard's [`erasure::ErasingRow`] that survived the last rollback.
+    pub erasing_version_at_rollback: u64,
     /// No job in the shard has a greater ID, so a greater one is known to be free without a lookup.
     pub job_id_max: Option<ItemId>,
     /// The last period in which a [`requests::RequestRow`] was written.

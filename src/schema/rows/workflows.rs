@@ -10,7 +10,7 @@ use boomerang_core::{
     Quota, Secret, Tags, WorkflowName,
 };
 use boomerang_workflow::{
-    Child, Edges, Head, SizeLimit, StarterAction, Step, StepNumber, StepState, Tally,
+    Child, Edges, Head, OnFailure, SizeLimit, StarterAction, Step, StepNumber, StepState, Tally,
 };
 use bytes::Bytes;
 use data_encoding::HEXLOWER;
@@ -258,6 +258,8 @@ pub struct Progress {
     pub compensation: Option<StepNumber>,
     /// Describes the compensation whose failure stopped the others.
     pub compensation_failure: Option<String>,
+    /// The first child run that has ended with a failed compensation, in itself or in a descendant.
+    pub partly_undone_child: Option<ItemId>,
     /// Whether the run counts in [`ConcurrencyLimitRow::running`].
     pub holds_concurrency_permit: bool,
     /// When the run is due or, if it was retried, the time of the last retry.
@@ -340,10 +342,19 @@ pub struct WaitCounts {
 impl Progress {
     /// The reason for the verdict, followed by the failure of a compensation if there is one.
     pub fn full_reason(&self) -> String {
-        match &self.compensation_failure {
+        let child = self.partly_undone_child.map(|id| format!("see child run {id}"));
+        match self.compensation_failure.clone().or(child) {
+            Some(failure) if self.reason.is_empty() => {
+                format!("compensation is incomplete: {failure}")
+            }
             Some(failure) => format!("{}; compensation is incomplete: {failure}", self.reason),
             None => self.reason.clone(),
         }
+    }
+
+    /// Whether a compensation has failed, in this run or in a descendant.
+    pub fn is_partly_undone(&self) -> bool {
+        self.compensation_failure.is_some() || self.partly_undone_child.is_some()
     }
 }
 
@@ -426,6 +437,26 @@ pub struct StepRow {
 }
 
 impl StepRow {
+    /// Counts this step, which has this `on_failure`, among the predecessors of another.
+    pub fn count_in(&self, predecessors: &mut Tally, on_failure: OnFailure) {
+        predecessors.add(self.state, on_failure);
+        predecessors.blocked +=
+            u32::from(self.state == StepState::Omitted && self.predecessors.has_failure());
+    }
+
+    /// Whether the step, or one of its children, may have had an effect that must be undone.
+    pub fn may_have_effect(&self, include_failed: bool) -> bool {
+        let children = self.fan_out.map(|fan_out| fan_out.ended).unwrap_or_default();
+        // An attempt that was cancelled in flight may still have taken effect.
+        children.succeeded + children.cancelled > 0
+            || match self.state {
+                StepState::Succeeded => true,
+                StepState::Cancelled => self.attempts > 0,
+                StepState::Failed => include_failed && self.started_ms > 0,
+                _ => false,
+            }
+    }
+
     pub fn new(step_ref: StepRef) -> Self {
         let state = if step_ref.child.is_some() { StepState::Ready } else { StepState::Waiting };
         Self { state, ..Self::default() }

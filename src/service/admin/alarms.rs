@@ -39,6 +39,7 @@ const OVERDUE_MS: u64 = 60_000;
 /// Maximum number of schedules that get an alarm. The list examines 20 times as many.
 const BEHIND_SCHEDULES_MAX: u32 = 100;
 const CLOCK_SKEW_MS: u64 = 500;
+const STORED_TIME_AHEAD_MS_MAX: u64 = 60_000;
 
 #[derive(Debug)]
 pub struct Alarm {
@@ -88,6 +89,7 @@ pub(crate) async fn list(
         collector.raise(AlarmKind::Paused, None, text);
     }
     collector.check_stopped(node, session);
+    collector.check_stored_time(node);
     if session.caller.check(Permission::ManageCluster).is_ok() {
         collector.check_cluster(node, session).await?;
         collector.check_links(&super::cluster::statuses(node));
@@ -501,6 +503,23 @@ impl AlarmCollector {
             self.raise(kind, Some(name.to_string()), text);
         }
         Ok(())
+    }
+
+    /// Delays count from a shard's time, which stays ahead after a wrong clock has been corrected.
+    fn check_stored_time(&mut self, node: &Node) {
+        let metas = node.router.all_shards().filter_map(|group| node.shard_meta(group).ok());
+        let stored_ms = metas.map(|meta| meta.now_ms).max().unwrap_or(0);
+        if stored_ms > node.clock.now_ms() + STORED_TIME_AHEAD_MS_MAX {
+            self.alarms.push(Alarm {
+                kind: AlarmKind::ClockSkew,
+                severity: AlarmSeverity::Critical,
+                text: "A shard's stored time is ahead of this node's clock, so new jobs, runs and \
+                       delays are late."
+                    .to_owned(),
+                advice: "If the clock is right, run 'boomtool cluster repair-clock'.",
+                subject: None,
+            });
+        }
     }
 
     async fn check_tasks(&mut self, node: &Node, session: &Arc<Session>) -> Result<(), Problem> {

@@ -5,17 +5,20 @@ use std::time::Duration;
 
 use boomerang_core::locks::Mutex;
 use boomerang_core::{
-    AccessScope, ClientId, ClientNumber, ClientRef, NamespaceId, NamespaceName, Owner, Permission,
+    AccessScope, ClientId, ClientNumber, ClientRef, InstantMs, NamespaceId, NamespaceName, Owner,
+    Permission,
 };
 use boomerang_dispatch::failure_log::NamespaceNames;
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
 use boomerang_schema::rows::{ApiKeyRow, ClientRow, NamespaceRetry, NamespaceRow};
 use boomerang_schema::table;
+use boomerang_shard::api_key_expiry;
 use boomerang_store::Store;
 use tokio::time::Instant;
 
 use super::authenticator::OPEN_MODE_ISSUER;
+use super::fingerprint::Fingerprint;
 use super::sessions::Session;
 use crate::problem::Problem;
 
@@ -54,6 +57,21 @@ impl Directory {
 
     pub(crate) fn clear_retry_cache(&self) {
         *self.retries.lock() = None;
+    }
+
+    /// Whether this replica lacks the client or the API key as they were when `session` was opened.
+    pub(crate) fn is_revoked(
+        &self,
+        session: &Session,
+        now_ms: InstantMs,
+    ) -> Result<bool, StoreError> {
+        let Some(fingerprint) = session.fingerprint else { return Ok(false) };
+        if let Some(key_id) = &session.key_id
+            && self.key(key_id)?.is_none_or(|key| api_key_expiry(&key) <= now_ms)
+        {
+            return Ok(true);
+        }
+        Ok(self.client(&session.caller.client)?.as_ref().map(Fingerprint::of) != Some(fingerprint))
     }
 
     /// The name of a namespace, for a log line.

@@ -356,10 +356,12 @@ impl Sessions {
         };
         let id = id.unwrap_or_else(|| random_hex(SESSION_ID_BYTES));
         let mut table = self.table.write();
-        if let Some(Entry { session, .. }) = table.sessions.get(id.as_str())
-            && !session.is_expired(now_ms)
+        // The namespace differs if a new one has taken the name of an erased one.
+        if let Some(Entry { session: existing, .. }) = table.sessions.get(id.as_str())
+            && !existing.is_expired(now_ms)
+            && existing.caller.owner.namespace == session.caller.owner.namespace
         {
-            return (id, session.extend(expires_at_ms));
+            return (id, existing.extend(expires_at_ms));
         }
         table.remove(&id);
         let holder = session.caller.holder();

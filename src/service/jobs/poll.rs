@@ -73,6 +73,10 @@ const CLAIM_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a repeated poll waits for its partitions. It outlasts an election.
 const REPEAT_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// A poll that has taken longer checks its credentials again before it returns jobs. The others
+/// must not, because this node may lack a client that the system shard's leader has confirmed.
+const REAUTHENTICATE_AFTER: Duration = Duration::from_secs(1);
+
 const NO_RESPONSE: &str = "the partition's leader is not responding";
 
 type WorkerKey = (Owner, WorkerId);
@@ -466,6 +470,12 @@ impl ActivePoll {
             } else if self.reserved_by == Some(target.partition) {
                 self.reserve(None);
             }
+            if !response.leases.is_empty() && self.was_revoked_while_waiting() {
+                // The worker learns of it when its next request is authenticated.
+                let _ = Box::pin(self.claimer(target).close(Reason::Undelivered)).await;
+                self.deadline = Instant::now();
+                return Ok(Vec::new());
+            }
             if !response.leases.is_empty() {
                 response.leases.iter_mut().for_each(|lease| lease.valid_for_ms += elapsed_ms);
                 return Ok(response.leases);
@@ -476,6 +486,12 @@ impl ActivePoll {
             }
         }
         last_error.map_or(Ok(Vec::new()), Err)
+    }
+
+    fn was_revoked_while_waiting(&self) -> bool {
+        let directory = &self.service.node.directory;
+        self.received_at.elapsed() > REAUTHENTICATE_AFTER
+            && directory.is_revoked(&self.session, self.service.real_ms()).unwrap_or(false)
     }
 
     fn peek_key(&self, target: &PollTarget) -> PeekKey {

@@ -1,6 +1,7 @@
 //! Creates, updates, lists, purges and deletes queues.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use boomerang_core::{Callback, GroupId, NamespaceId, QueueName};
 use boomerang_schema::rows::AuditRow;
@@ -33,6 +34,21 @@ use crate::system_replica;
 
 /// Number of queues whose partitions are queried concurrently.
 const CONCURRENT_QUEUES_MAX: usize = 8;
+const TURN_WAIT_MAX: Duration = Duration::from_secs(5);
+
+/// Runs the calls for one batch of queues, as one turn of the `queue_reads` budget. A list can cover
+/// 64,000 partitions, and a call that this node can answer never yields.
+async fn in_turn<F: Future>(
+    node: &Node,
+    session: &Session,
+    calls: impl Iterator<Item = F>,
+) -> Result<Vec<F::Output>, Problem> {
+    let holder = session.caller.holder();
+    let _permit = node.budgets.queue_reads.acquire_within(holder, 1, TURN_WAIT_MAX).await?;
+    let results = join_all(calls).await;
+    tokio::task::yield_now().await;
+    Ok(results)
+}
 
 /// Creates a queue or updates its settings, which include whether it is paused.
 pub(crate) async fn put(
@@ -89,7 +105,12 @@ pub(crate) async fn list(
         let calls = batch
             .iter()
             .map(|queue| queue.describe_with(&service.node, session, &workers, rows_max));
-        for result in join_all(calls).await {
+        // One queue needs no turn, so an unavailable shard cannot delay the others' queues.
+        let results = match request.name.is_empty() {
+            true => in_turn(&service.node, session, calls).await?,
+            false => join_all(calls).await,
+        };
+        for result in results {
             match result {
                 // Skip a queue that was deleted while the list was being read.
                 Err(problem) if problem.code == Code::NotFound && request.name.is_empty() => {}
@@ -123,7 +144,7 @@ pub(crate) async fn unserved_queues(
             let action = Action::Count(rows_max / u32::from(queue.settings.partitions));
             queue.call_all(node, session, action)
         });
-        let results = join_all(calls).await;
+        let results = in_turn(node, session, calls).await?;
         for (queue, result) in batch.iter().zip(results) {
             let responses = match result {
                 Err(problem) if problem.code == Code::NotFound => continue,

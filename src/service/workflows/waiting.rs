@@ -10,7 +10,7 @@ use boomerang_schema::rows::{CursorRow, TaskRow};
 use boomerang_shard::workflows::run_state;
 use boomerang_wire::proto::run::State;
 use boomerang_wire::proto::waiting_on::Reason;
-use boomerang_wire::proto::{GetJobRequest, Job, Step, WaitingOn, job_attempt, step};
+use boomerang_wire::proto::{GetJobRequest, Job, Step, WaitingOn, job, job_attempt, step};
 use boomerang_workflow::{NOTE_BYTES_MAX, StepState};
 use futures::{StreamExt, stream};
 
@@ -119,7 +119,11 @@ async fn add_job(node: &Arc<Node>, reader: &Arc<Session>, may_read_jobs: bool, s
     step.attempts = job.attempt;
     step.attempts_max = Some(job.attempts_max);
     step.last_error = truncated(&last_error(&job).unwrap_or_default(), NOTE_BYTES_MAX).to_owned();
-    step.waiting_on = job.waiting_on;
+    let has_failed = matches!(job.state(), job::State::Failed | job::State::Cancelled);
+    step.waiting_on = match has_failed && !job.failure_handler.is_empty() {
+        true => Some(waiting_on(Reason::Child, None, "the job's failure handler must finish")),
+        false => job.waiting_on,
+    };
     // The message and the subject can name the job's key and other clients' jobs.
     if let Some(waiting_on) = step.waiting_on.as_mut().filter(|_| !may_read_jobs) {
         waiting_on.message.clear();

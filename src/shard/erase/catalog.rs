@@ -82,6 +82,7 @@ impl Shard<'_, '_> {
             client,
             started_ms: now_ms,
             updated_ms: now_ms,
+            scanned_version: 0,
             cleanup: 0,
             progress: ErasureProgress { updates: 0, stage, counts: Default::default() },
         });
@@ -100,14 +101,21 @@ impl Shard<'_, '_> {
         };
         let Some(erasure) = row.erasures.iter_mut().find(is_next) else { return Ok(Reply::Stale) };
         let was_deleting = erasure.is_deleting();
+        let restarts_cleaning = matches!(
+            (&erasure.progress.stage, &progress.stage),
+            (ErasureStage::Cleaning(old_ms), ErasureStage::Cleaning(new_ms)) if old_ms != new_ms
+        );
         erasure.progress = progress;
         erasure.updated_ms = self.meta.now_ms;
         if erasure.is_done() {
             erasure.selection.label = erasure.selection.label.map(|_| LabelHash::default());
         }
-        if was_deleting != erasure.is_deleting() {
+        if was_deleting != erasure.is_deleting() || restarts_cleaning {
             row.version = self.meta.now_ms.max(row.version.max(self.meta.rollback_ms) + 1);
-            erasure.cleanup = if was_deleting { row.version } else { 0 };
+            erasure.cleanup = if erasure.is_deleting() { 0 } else { row.version };
+            if !restarts_cleaning {
+                erasure.scanned_version = erasure.cleanup;
+            }
         }
         self.rows.put(Key::erasures(), &row);
         Ok(Reply::Done)

@@ -115,7 +115,8 @@ impl Shard<'_, '_> {
     ) -> Result<(), StoreError> {
         let Some(waiter) = waiter.filter(|_| selection.label.is_some()) else { return Ok(()) };
         let failure = Some(erased_failure());
-        let notification = Notification { waiter, target, protocol, failure, retries: 0 };
+        let notification =
+            Notification { waiter, target, protocol, failure, retries: 0, is_partly_undone: false };
         self.add_notification((owner, client), None, notification, Bytes::new())
     }
 

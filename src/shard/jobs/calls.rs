@@ -273,6 +273,9 @@ impl Shard<'_, '_> {
         job.is_resumed |= std::mem::take(&mut job.cancelling);
         job.spec.handler.clone_from(&spec.handler);
         job.spec.failure_handler.clone_from(&spec.failure_handler);
+        job.spec.retry = spec.retry;
+        job.spec.lease_ms = spec.lease_ms;
+        job.spec.timeout_ms = spec.timeout_ms;
         job.update_lane();
         job.input_bytes = input.len() as u64;
         self.rows.delete(Key::job_input(self.group, id));

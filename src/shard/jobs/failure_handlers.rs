@@ -35,14 +35,21 @@ impl Shard<'_, '_> {
         id: ItemId,
         job: &JobRow,
     ) -> Result<(), StoreError> {
-        if let Some(&FailedJob { id: failed_id, .. }) = job.spec.failure_of.as_deref()
+        // While a retry cancels the handler, the failed job's stored row is out of date.
+        if let Some(&FailedJob { id: failed_id, is_retried, .. }) = job.spec.failure_of.as_deref()
             && let Some(mut failed) = self.job(failed_id)?
-            && failed.stopping_handler == Some(id)
+            && (failed.stopping_handler == Some(id) || failed.run_awaits_handler && !is_retried)
         {
             self.change_steps(failed_id, &mut failed, |shard, failed| {
-                failed.stopping_handler = None;
-                // The retry may have been cancelled in the meantime.
-                shard.start_failure_handler(failed_id, failed)
+                failed.run_awaits_handler = false;
+                if failed.stopping_handler.take().is_some() {
+                    // The retry may have been cancelled in the meantime.
+                    shard.start_failure_handler(failed_id, failed)?;
+                }
+                match failed.state.has_ended() {
+                    true => shard.notify_job_waiter(failed_id, failed),
+                    false => Ok(()),
+                }
             })?;
         }
         self.release_follower(job)
@@ -103,12 +110,15 @@ impl Shard<'_, '_> {
         job.update_lane();
         self.activity_mut(partition)?.submitted += 1;
         failed.failure_handler_job = Some(id);
+        // A job that never started has nothing to undo, and its queue may have no worker.
+        failed.run_awaits_handler = failed.spec.run.is_some() && failed.has_started();
         self.store_new_job(id, &mut job, input)
     }
 
     /// Cancels the failure handler of a job that is being retried. The job must be unindexed.
     pub(super) fn stop_failure_handler(&mut self, job: &mut JobRow) -> Result<(), StoreError> {
         let Some(id) = job.failure_handler_job.take() else { return Ok(()) };
+        job.run_awaits_handler = false;
         let Some(mut handler) = self.job(id)? else { return Ok(()) };
         if let Some(failed) = &mut handler.spec.failure_of {
             failed.is_retried = true;

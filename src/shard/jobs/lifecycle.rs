@@ -646,6 +646,7 @@ pub(super) fn new_job_row(
         pending_notifications: 0,
         failure_handler_job: None,
         stopping_handler: None,
+        run_awaits_handler: false,
         steps: None,
     }
 }

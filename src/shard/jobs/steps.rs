@@ -616,9 +616,12 @@ impl Shard<'_, '_> {
             return Ok(JobReply::Rejected(JobRejection::WrongState(job.state)));
         }
         waits.sort_by_key(|(_, wait)| wait.occurrence);
+        // No wait times out while delivery is paused after a restore, because no sender could
+        // reach the cluster during the outage.
+        let timeouts_ms = if self.meta.is_paused() { 0 } else { now_ms };
         let pending_wait = waits
             .iter()
-            .find(|(_, wait)| wait.pending.is_some_and(|step| is_waiting(step, now_ms)));
+            .find(|(_, wait)| wait.pending.is_some_and(|step| is_waiting(step, timeouts_ms)));
         // Without a pending wait, the signal is stored as the result of a future one.
         let pending_number = pending_wait.map(|(number, _)| *number);
         if pending_number.is_none() && Fault::DropEarlySignal.is_on() {

@@ -413,12 +413,10 @@ impl TestShard {
         };
         let pending: u32 = jobs.values().map(|job| job.pending_notifications).sum();
         assert_eq!(pending as usize, self.notification_tasks().len());
-        assert_eq!(
-            count(&|job| job.state.has_ended()
-                && job.spec.waiter.is_some()
-                && !job.has_pending_calls()),
-            0
-        );
+        assert_eq!(count(&|job| job.spec.waiter.is_some() && job.is_reportable()), 0);
+        for job in jobs.values().filter(|job| job.run_awaits_handler) {
+            assert!(!jobs[&job.failure_handler_job.unwrap()].has_stopped());
+        }
         assert_eq!(count(&|job| job.state == JobState::Succeeded && job.cancelled_by.is_some()), 0);
         let mut waiting = 0;
         let mut deadlines = 0;

@@ -14,15 +14,15 @@ use bytes::Bytes;
 use crate::Shard;
 
 impl Shard<'_, '_> {
-    /// Notifies the waiter of a job that has ended, if it has one and the job's children have ended
-    /// too. The job must be unindexed.
+    /// Notifies the waiter of a job that has ended, if it has one and the job
+    /// [is reportable](JobRow::is_reportable). The job must be unindexed.
     pub(super) fn notify_job_waiter(
         &mut self,
         id: ItemId,
         job: &mut JobRow,
     ) -> Result<(), StoreError> {
-        let has_children = job.has_pending_calls() && !Fault::OutliveParent.is_on();
-        let Some(waiter) = job.spec.waiter.take_if(|_| !has_children) else { return Ok(()) };
+        let is_reportable = job.is_reportable() || Fault::OutliveParent.is_on();
+        let Some(waiter) = job.spec.waiter.take_if(|_| is_reportable) else { return Ok(()) };
         let attempt = job.last_attempt.as_ref();
         let is_step = job.spec.run.is_some() || job.spec.parent.is_some();
         let output = match attempt {
@@ -41,6 +41,7 @@ impl Shard<'_, '_> {
             // During a backoff, `job.attempt` is already the next attempt, which never happens if
             // the job is cancelled.
             retries: attempt.map_or(0, |attempt| attempt.attempt.saturating_sub(1)),
+            is_partly_undone: false,
         };
         job.pending_notifications += 1;
         self.add_notification((job.owner, &job.client), Some(&job.spec.tags), notification, output)

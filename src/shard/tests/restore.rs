@@ -228,6 +228,22 @@ fn task_that_a_create_request_has_kept_is_not_overdue() {
 }
 
 #[test]
+fn schedule_that_replaces_a_restored_one_is_overdue_too() {
+    let mut shard = restored(&["create a due=11000 every=2000 missed=all:9 schedule=n.1"]);
+    for (time_ms, version) in [(15_000, 2), (16_000, 3)] {
+        let request =
+            format!("create b due=30000 every=2000 missed=all:9 schedule=n.{version} keep-phase");
+        let Request::Create(create) = script::request(&request) else { panic!() };
+        let id = ItemId::new(time_ms, create.id.slot(), version);
+        shard.submit(time_ms, Request::Create(Create { id, ..create }));
+    }
+    shard.resume(OverdueAction::Skip);
+    let id = ItemId::new(16_000, id_of("b").slot(), 3);
+    assert_eq!(shard.submit(RESUMED_MS, Request::SettleOverdue(id)), Reply::Settled);
+    assert_eq!(read_task(&shard.rows, GROUP, id).unwrap().unwrap().1.due_ms, 21_000);
+}
+
+#[test]
 fn task_that_waited_for_its_job_continues_after_the_resume() {
     let mut shard = restored(&["create a due=1000 every=4000"]);
     shard.resume(OverdueAction::Skip);

@@ -35,8 +35,14 @@ fn deferred() -> Request {
 fn notification() -> Request {
     let waiter = Waiter { task: id_of("a"), occurrence: 0, attempt: 1, dispatched_ms: 2_000 };
     let protocol = Protocol::Queue;
-    let notification =
-        Notification { waiter, target: id_of("b"), protocol, failure: None, retries: 0 };
+    let notification = Notification {
+        waiter,
+        target: id_of("b"),
+        protocol,
+        failure: None,
+        retries: 0,
+        is_partly_undone: false,
+    };
     Request::Notify(Box::new(notification), Default::default())
 }
 

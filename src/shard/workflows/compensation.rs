@@ -21,6 +21,8 @@ use boomerang_workflow::{Compensates, OnFailure, Step, StepNumber, StepState};
 use super::TIMED_OUT;
 use super::driver::Driver;
 
+pub(super) const NOTHING_TO_UNDO: &str = "there is nothing to undo";
+
 impl Driver<'_, '_, '_> {
     /// Whether `step` runs after the outcome is decided: a compensation or `finally`.
     pub fn is_cleanup(&self, step: StepNumber) -> bool {
@@ -86,20 +88,11 @@ impl Driver<'_, '_, '_> {
 
     /// Why a compensation must not run, or `None` if it must.
     pub fn reason_to_omit(&self, target: Compensates) -> Result<Option<&'static str>, StoreError> {
-        let row = self.step(target.step)?;
-        let children = row.fan_out.map(|fan_out| fan_out.ended).unwrap_or_default();
-        // An attempt that was cancelled in flight may still have taken effect.
-        let may_have_effect = children.succeeded + children.cancelled > 0
-            || match row.state {
-                StepState::Succeeded => true,
-                StepState::Cancelled => row.attempts > 0,
-                StepState::Failed => target.include_failed && row.started_ms > 0,
-                _ => false,
-            };
+        let may_have_effect = self.step(target.step)?.may_have_effect(target.include_failed);
         Ok(if self.run.verdict == Some(StepState::Succeeded) {
             Some("the run has succeeded")
         } else if !may_have_effect {
-            Some("there is nothing to undo")
+            Some(NOTHING_TO_UNDO)
         } else if self.run.compensation_failure.is_some() {
             Some("an earlier compensation has failed")
         } else {

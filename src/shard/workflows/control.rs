@@ -209,6 +209,12 @@ impl Driver<'_, '_, '_> {
                  compensation to finish undoing the run, or to another step to retry regardless",
             )));
         }
+        if from.is_none() && self.run.partly_undone_child.is_some() {
+            return Ok(Some(RunRejection::Conflict(
+                "a compensation of a child run has failed (see the run's `reason`); finish undoing \
+                 that run, and then set `step` to a step that has failed or was cancelled",
+            )));
+        }
         if from.is_none() && self.run.verdict == Some(StepState::Succeeded) {
             return Ok(Some(RunRejection::Conflict(
                 "the run has succeeded, so a retry must name the step to repeat",
@@ -217,17 +223,30 @@ impl Driver<'_, '_, '_> {
         if let Some(holder) = self.key_holder()? {
             return Ok(Some(RunRejection::KeyInUse(holder)));
         }
+        // Older content must not replace newer content. A run may still finish undoing itself.
+        if compensation.is_none() && self.is_superseded()? {
+            return Ok(Some(RunRejection::Conflict(
+                "key: a newer run has had this key since; to repeat the older work anyway, start a \
+                 new run",
+            )));
+        }
         if retries == RETRIES_MAX {
             return Ok(Some(RunRejection::Limit(RETRIES_MAX.into(), "retries of a run")));
         }
         if let Some(rejection) = self.check_wait_queue_limit()? {
             return Ok(Some(rejection));
         }
-        let rewind = Some(Rewind { from, ..Rewind::default() });
+        let mut rewind = Rewind { from, ..Rewind::default() };
+        // Here the request had to name a step, which is no reason to repeat succeeded children.
+        if let Some(step) = from.filter(|_| self.run.partly_undone_child.is_some()) {
+            let row = self.step(step)?;
+            let is_unfinished = matches!(row.state, StepState::Failed | StepState::Cancelled);
+            rewind.from.take_if(|_| is_unfinished && row.fan_out.is_some());
+        }
         let retries = retries + 1;
         let previous = std::mem::take(&mut self.run);
         self.run = Progress {
-            rewind,
+            rewind: Some(rewind),
             retries,
             expiry_ms,
             loaded,
@@ -249,6 +268,7 @@ impl Driver<'_, '_, '_> {
             self.run.reason = previous.reason;
             self.run.cancelled_by = previous.cancelled_by;
             self.run.ended = previous.ended;
+            self.run.partly_undone_child = previous.partly_undone_child;
         }
         self.delete(Key::run_output, 0);
         self.record(from.map(StepRef::from), "retried", "", Some(caller));

@@ -22,7 +22,7 @@ use boomerang_schema::rows::workflows::{
     ValueRow, WorklistRow,
 };
 use boomerang_schema::table::StateRow;
-use boomerang_workflow::{Json, Scope, StepNumber, StepResult, StepState};
+use boomerang_workflow::{Json, Scope, Step, StepNumber, StepResult, StepState};
 use bytes::Bytes;
 
 use super::{EndedStep, RunTrace, RunUpdate};
@@ -224,6 +224,7 @@ impl<'s, 'a, 'b> Driver<'s, 'a, 'b> {
         reads: &[StepNumber],
         child_reads: &BTreeSet<(StepNumber, u32)>,
         tokens: &[StepNumber],
+        undoes: Option<StepNumber>,
     ) -> Result<Scope, StepError> {
         self.spend(reads.len() + tokens.len());
         let mut scope = Scope {
@@ -239,12 +240,14 @@ impl<'s, 'a, 'b> Driver<'s, 'a, 'b> {
             let StepRow { state, reason, fan_out, report, .. } = self.step(step)?;
             let output_step =
                 if Fault::WrongOutput.is_on() { step.saturating_sub(1) } else { step };
-            let output = match report {
-                Some(_) => Json::default(),
-                None => self.output(output_step.into())?,
+            // Only its compensation sees the outputs of a fan-out that has not succeeded.
+            let is_visible = state == StepState::Succeeded || undoes == Some(step);
+            let output = match is_visible && report.is_none() {
+                true => self.output(output_step.into())?,
+                false => Json::default(),
             };
             let mut child_outputs = None;
-            if let Some(fan_out) = fan_out.filter(|fan_out| fan_out.is_oversized) {
+            if let Some(fan_out) = fan_out.filter(|fan_out| fan_out.is_oversized && is_visible) {
                 let outputs = child_outputs.insert(BTreeMap::new());
                 for &(_, index) in child_reads.range((step, 0)..(step, fan_out.count)) {
                     self.spend(1);
@@ -256,7 +259,13 @@ impl<'s, 'a, 'b> Driver<'s, 'a, 'b> {
         Ok(scope)
     }
 
-    /// The output of a step that has ended. `null` unless it succeeded.
+    /// The values that the templates of `step` can read.
+    pub fn step_scope(&mut self, step: &Step) -> Result<Scope, StepError> {
+        let undoes = step.compensates.map(|target| target.step);
+        self.scope(&step.reads, &step.child_reads, &step.tokens, undoes)
+    }
+
+    /// The output of a step that has ended, or `null` if it has none.
     pub fn output(&mut self, step_ref: StepRef) -> Result<Json, StepError> {
         Ok(Json::value("output", &self.value(Key::step_output, step_ref)?)?)
     }

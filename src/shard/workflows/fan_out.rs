@@ -23,6 +23,7 @@ use boomerang_workflow::{
     Child, FanOutSpec, Json, Scope, Step, StepNumber, StepState, VALUE_BYTES_MAX,
 };
 
+use super::compensation::NOTHING_TO_UNDO;
 use super::driver::{Driver, StepError, failure_reason};
 use super::lifecycle::outcome_of;
 
@@ -122,10 +123,8 @@ impl Driver<'_, '_, '_> {
             return Ok(());
         }
         let state = outcome_of(&fan_out.ended);
-        if state == StepState::Succeeded
-            && spec.collects_outputs
-            && !self.gather(step_ref, fan_out)?
-        {
+        let has_output = state == StepState::Succeeded || step.compensation.is_some();
+        if has_output && spec.collects_outputs && !self.gather(step_ref, fan_out)? {
             self.worklist.push_back(step_ref);
             return Ok(());
         }
@@ -178,8 +177,10 @@ impl Driver<'_, '_, '_> {
             self.defer_for_quota(step_ref.step);
             return Ok(());
         }
-        let mut scope = self.scope(&step.reads, &step.child_reads, &step.tokens)?;
+        let mut scope = self.step_scope(step)?;
         let source = spec.oversized_source(&scope);
+        // A compensation with one child for each child of its step.
+        let undoes = step.compensates.filter(|target| spec.source() == Some(target.step));
         let definition_bytes = self.step_definition(step_ref.step)?.bytes;
         let ItemsRow(items) = self.must_get(
             Key::step_items,
@@ -192,6 +193,16 @@ impl Driver<'_, '_, '_> {
             let child = StepRef::child(step_ref.step, fan_out.released);
             let mut row = self.step(child)?;
             self.spend(1);
+            if let Some(target) = undoes
+                && row.state == StepState::Ready
+                && self.step(target.step)?.fan_out.is_some()
+                && !self
+                    .step(StepRef::child(target.step, fan_out.released))?
+                    .may_have_effect(target.include_failed)
+            {
+                self.end_step(child, step, &mut row, StepState::Skipped, NOTHING_TO_UNDO.into())?;
+                self.put(Key::step, child, &row);
+            }
             if row.state == StepState::Ready && row.cancel.is_none() {
                 // The step's templates are copied for each child, so charge for them each time.
                 self.spend_bytes(definition_bytes);

@@ -28,6 +28,14 @@ impl Driver<'_, '_, '_> {
         Ok(self.app_key_row()?.and_then(|(_, row)| row.holder))
     }
 
+    /// Whether the retained run that has finished last with this run's key is a newer one.
+    pub fn is_superseded(&self) -> Result<bool, StoreError> {
+        let Some(last) = self.app_key_row()?.and_then(|(_, row)| row.last_finished) else {
+            return Ok(false);
+        };
+        Ok(last.created_at() > self.id.created_at())
+    }
+
     pub fn has_predecessor(&self) -> Result<bool, StoreError> {
         let predecessor = self.app_key_row()?.and_then(|(_, row)| row.predecessor);
         Ok(predecessor.is_some_and(|id| id != self.id))
@@ -116,7 +124,10 @@ impl Driver<'_, '_, '_> {
     /// still refers to the run afterwards if `is_retained`.
     pub fn release_key(&mut self, is_retained: bool) -> Result<(), StoreError> {
         let Some((key, mut row)) = self.app_key_row()? else { return Ok(()) };
-        row.last_finished = is_retained.then_some(self.id).or(row.last_finished);
+        // A superseded run can end last if its compensation was retried.
+        if is_retained && !(self.run.retries > 0 && self.is_superseded()?) {
+            row.last_finished = Some(self.id);
+        }
         if row.holder == Some(self.id) {
             row.holder = row.predecessor.take();
         } else if row.predecessor.take_if(|id| *id == self.id).is_some()

@@ -163,7 +163,7 @@ impl Driver<'_, '_, '_> {
 
     fn store_result(&mut self) -> Result<(), StepError> {
         let HeadRow { head, bytes } = self.must_get(Key::run_head, 0)?;
-        let scope = self.scope(&head.reads, &head.child_reads, &[])?;
+        let scope = self.scope(&head.reads, &head.child_reads, &[], None)?;
         let output = self.render(&scope, |scope| head.output(scope))?;
         self.spend_bytes(bytes + output.as_str().len());
         self.add_stored_bytes(output.as_str().len());
@@ -209,16 +209,25 @@ impl Driver<'_, '_, '_> {
             Some(StepState::Cancelled) => Some("was cancelled"),
             _ => Some("failed"),
         };
+        let is_partly_undone = self.run.is_partly_undone();
         let failure = status.map(|status| {
             let text = format!("run {} {status}: {}", self.id, self.run.full_reason());
-            Failure::new(FailureClass::BadStatus, text)
+            // Another attempt would repeat the effects that were not undone.
+            Failure { is_final: is_partly_undone, ..Failure::new(FailureClass::BadStatus, text) }
         });
         let output = match failure {
             None if self.spec.depth > 0 => self.value(Key::run_output, 0)?,
             _ => Bytes::new(),
         };
         let protocol = Protocol::Workflow;
-        let notification = Notification { waiter, target: self.id, protocol, failure, retries: 0 };
+        let notification = Notification {
+            waiter,
+            target: self.id,
+            protocol,
+            failure,
+            retries: 0,
+            is_partly_undone,
+        };
         let owner = (self.spec.owner, &self.spec.client);
         self.shard.add_notification(owner, Some(&self.spec.tags), notification, output)
     }

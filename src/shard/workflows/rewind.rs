@@ -9,7 +9,7 @@ use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
 use boomerang_schema::keys::workflows::StepRef;
 use boomerang_schema::rows::workflows::{FanOut, ITEMS_PER_PAGE, Phase, Rewind, StepRow};
-use boomerang_workflow::{Step, StepNumber, StepState};
+use boomerang_workflow::{OnFailure, Step, StepNumber, StepState};
 
 use super::driver::Driver;
 
@@ -41,9 +41,8 @@ impl Driver<'_, '_, '_> {
         let definition = self.step_definition(step)?;
         // First tally the predecessors, one per iteration.
         if let Some(&predecessor) = definition.edges.after.get(rewind.checked as usize) {
-            // The `on_failure` argument matters only for a failed step. It is ignored here, because
-            // every failed predecessor has already been reset.
-            rewind.predecessors.add(self.step(predecessor)?.state, definition.step.on_failure);
+            // A predecessor that is still failed was kept, so its failure is tolerated.
+            self.step(predecessor)?.count_in(&mut rewind.predecessors, OnFailure::Continue);
             rewind.checked += 1;
             return Ok(Some(rewind));
         }
@@ -55,6 +54,9 @@ impl Driver<'_, '_, '_> {
                 return Ok(Some(rewind));
             }
             row = self.reset_step(rewind, &definition.step, row, cause);
+            if self.is_compensated(&definition.step)? {
+                self.forget_early_results(&definition.step.tokens)?;
+            }
         } else {
             if !self.is_cleanup(step) {
                 self.run.ended.add(row.state, definition.step.on_failure);
@@ -96,7 +98,11 @@ impl Driver<'_, '_, '_> {
         } else if is_named {
             Ok(Some(ResetCause::Requested))
         } else {
-            Ok((has_failed || is_cancelled).then_some(ResetCause::Unfinished))
+            // The run has continued after a tolerated failure. Repeating that step would repeat all
+            // later ones, although they may have succeeded.
+            let is_unfinished =
+                is_cancelled || (has_failed && definition.on_failure != OnFailure::Continue);
+            Ok(is_unfinished.then_some(ResetCause::Unfinished))
         }
     }
 
@@ -128,6 +134,20 @@ impl Driver<'_, '_, '_> {
             row.started_ms = old.started_ms;
         }
         row
+    }
+
+    /// Drops the results that token steps have received before they started. They answer a request
+    /// that has been undone.
+    fn forget_early_results(&mut self, token_steps: &[StepNumber]) -> Result<(), StoreError> {
+        self.spend(token_steps.len());
+        for &step in token_steps {
+            let row = self.step(step)?;
+            if row.report.is_some() {
+                self.delete(Key::step_output, step);
+                self.put(Key::step, step, &StepRow { report: None, ..row });
+            }
+        }
+        Ok(())
     }
 
     /// Resets one child step: the last one that was allowed to start. Returns false if there is

@@ -103,7 +103,7 @@ impl Driver<'_, '_, '_> {
                 self.set_state(step_ref, row, StepState::Ready, "waiting for quota".to_owned());
             }
             Some(true) => {
-                let scope = self.scope(&step.reads, &step.child_reads, &step.tokens)?;
+                let scope = self.step_scope(step)?;
                 if !self.render(&scope, |scope| step.condition_holds(scope))? {
                     self.end_step(
                         step_ref,
@@ -181,7 +181,7 @@ impl Driver<'_, '_, '_> {
             let mut scratch_row = row.clone();
             let counts = self.run.counts;
             failure_reason(
-                self.scope(&step.reads, &step.child_reads, &step.tokens)
+                self.step_scope(step)
                     .and_then(|scope| self.start_step(step_ref, step, &mut scratch_row, &scope)),
             )?;
             self.run.counts = counts;
@@ -196,7 +196,9 @@ impl Driver<'_, '_, '_> {
         let keeps_report = row.state != StepState::Running && step_ref.child.is_none();
         row.report = row.report.take().filter(|report| keeps_report && report.is_ok());
         self.set_state(step_ref, row, state, reason);
-        if state != StepState::Succeeded && row.report.is_none() {
+        // A compensation needs the outputs of the children that have succeeded.
+        let is_gathered = row.fan_out.is_some_and(|fan_out| fan_out.gathered == fan_out.count);
+        if state != StepState::Succeeded && row.report.is_none() && !is_gathered {
             self.delete(Key::step_output, step_ref);
         }
         if self.is_cleanup(step_ref.step) {
@@ -241,9 +243,7 @@ impl Driver<'_, '_, '_> {
             }
             self.spend(1);
             let mut successor = self.step(next)?;
-            successor.predecessors.add(row.state, definition.step.on_failure);
-            successor.predecessors.blocked +=
-                u32::from(row.state == StepState::Omitted && row.predecessors.has_failure());
+            row.count_in(&mut successor.predecessors, definition.step.on_failure);
             self.put(Key::step, next, &successor);
             // Evaluate the successor only after all its predecessors have ended. A step with many
             // predecessors has a large definition, which would otherwise be read once per

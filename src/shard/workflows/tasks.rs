@@ -88,6 +88,18 @@ impl Shard<'_, '_> {
         Ok(true)
     }
 
+    /// Records that a compensation has failed in `child`, if a step's `task` has started that run.
+    pub(crate) fn record_partly_undone_child(
+        &mut self,
+        task: &TaskRow,
+        child: ItemId,
+    ) -> Result<(), StoreError> {
+        let Some(step_task) = task.kind.step_task() else { return Ok(()) };
+        let Some(mut driver) = Driver::open_for_task(self, step_task.run)? else { return Ok(()) };
+        driver.run.partly_undone_child.get_or_insert(child);
+        driver.store()
+    }
+
     fn is_stopping(&mut self, id: ItemId, step_task: StepTask) -> Result<bool, StoreError> {
         let Some(driver) = Driver::open(self, step_task.run)? else { return Ok(false) };
         Ok(driver.step(step_task.step_ref)?.is_stopping(id))

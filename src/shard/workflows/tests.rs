@@ -820,6 +820,24 @@ fn retry_reruns_only_unsuccessful_steps() {
 }
 
 #[test]
+fn retry_keeps_a_tolerated_failure_and_the_steps_after_it() {
+    let mut shard = TestShard::default();
+    let id = shard.start(&json!({"steps": [
+        {"id": "card", "callback": URL, "on_failure": "continue", "retry": {"attempts": 1}},
+        {"id": "invoice", "after": ["card"], "when": "any_failed", "callback": URL},
+        {"id": "thank", "after": ["card"], "when": "any_succeeded", "callback": URL},
+        call("ship", &["invoice"]),
+        {"id": "survey", "after": ["thank", "ship"], "when": "none_failed", "callback": URL},
+    ]}));
+    assert_eq!(shard.run_until_idle(&["card", "ship"]), ["card", "invoice", "ship"]);
+    shard.control(id, retry_from(None));
+    assert_eq!(shard.run_until_idle(&[]), ["ship"]);
+    assert_eq!(shard.outcome(id), Some(Succeeded));
+    shard.control(id, retry_from(Some(0)));
+    assert_eq!(shard.run_until_idle(&[]), ["card", "thank", "survey"]);
+}
+
+#[test]
 fn run_does_not_time_out_while_delivery_is_paused() {
     let mut shard = TestShard::default();
     let id = shard.start(&json!({"timeout": "25s", "steps": [

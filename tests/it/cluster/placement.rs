@@ -851,6 +851,36 @@ fn a_fixed_list_of_peers_needs_no_etcd() {
 
 #[test]
 #[ignore = "ci: cluster"]
+fn node_that_registers_late_in_a_new_etcd_keeps_its_replicas() {
+    let mut etcd = Etcd::start();
+    let flags = Vec::from_iter((1..=4).map(|id| etcd_flags(&etcd, id, &[])));
+    let mut cluster = TestCluster::start(&flags);
+    let replicas_on_4 = |groups: &RaftGroups| {
+        let replicas = groups.groups.iter().flat_map(|group| &group.replicas);
+        replicas.filter(|replica| replica.node_id == 4 && replica.voter).count()
+    };
+    // Five groups of three voters are balanced if each node has three or four.
+    let before = wait_for("node 4 has its share", || {
+        let groups = cluster.wait_for_placement(1, &[1, 2, 3, 4], 3);
+        if replicas_on_4(&groups) >= 3 { Ok(groups) } else { Err("not yet") }
+    });
+    cluster.node(4).kill();
+    etcd.wipe_and_restart();
+    wait_for("the placement rows are rebuilt", || {
+        let groups = cluster.groups(1).ok_or("no response")?;
+        let mut pairs = groups.groups.iter().zip(&before.groups);
+        pairs.all(|(new, old)| new.epoch > old.epoch + 1_000).then_some(()).ok_or("not yet")
+    });
+    // The controller plans at least once a second.
+    std::thread::sleep(Duration::from_secs(3));
+    let groups = wait_for("the groups", || cluster.groups(1).ok_or("no response"));
+    assert!(replicas_on_4(&groups) >= 3, "{:?}", describe_groups(&groups));
+    cluster.node(4).restart();
+    cluster.wait_for_placement(4, &[1, 2, 3, 4], 3);
+}
+
+#[test]
+#[ignore = "ci: cluster"]
 fn single_node_grows_into_cluster_that_survives_etcd_data_loss() {
     let mut etcd = Etcd::start();
     let mut cluster = TestCluster::start(&[owned_flags(&["--node-id", "1", "--shards", SHARDS])]);

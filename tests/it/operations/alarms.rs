@@ -17,7 +17,7 @@ use crate::common::{TIMEOUT, eventually_within};
 const DIVERGED: &str = "In shard 0, the data on node 3 differs from the majority.";
 
 /// Waits until the texts of the node's alarms of this kind are `expected`.
-fn wait_for_alarms(node: &NodeProcess, kind: &str, expected: &[&str]) {
+pub(super) fn wait_for_alarms(node: &NodeProcess, kind: &str, expected: &[&str]) {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let client = rest::client();
     // Some alarms wait for the background comparison.

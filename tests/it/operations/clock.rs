@@ -3,6 +3,7 @@
 use std::net::TcpListener;
 use std::time::{Duration, Instant};
 
+use super::alarms::wait_for_alarms;
 use crate::common::legacy::{Client, password_of};
 use crate::common::node::{NodeProcess, administer, free_address, run_boomerang};
 use crate::common::{eventually, eventually_within, now_ms};
@@ -51,6 +52,9 @@ fn repair_clock_rewinds_shard_time_after_skew() {
         assert_eq!(output.code, Some(0), "{}", output.stderr);
         output.stdout
     };
+    let alarm = "A shard's stored time is ahead of this node's clock, so new jobs, runs and delays \
+                 are late.";
+    wait_for_alarms(&node, "clock_skew", &[alarm]);
     let stdout = repair(&["--dry-run"]);
     assert!(stdout.contains(" s ahead") && !stdout.contains("repaired"), "{stdout}");
     let stdout = repair(&[]);
@@ -59,6 +63,7 @@ fn repair_clock_rewinds_shard_time_after_skew() {
         "{stdout}"
     );
     assert!(!repair(&[]).contains("repaired"), "a second repair must change nothing");
+    wait_for_alarms(&node, "clock_skew", &[]);
     for _ in 0..40 {
         let (_, due_ms) = client.register_once(b"in ten seconds", 10_000);
         assert!(due_ms.abs_diff(now_ms()) < TOLERANCE_MS, "{due_ms}");

@@ -372,6 +372,16 @@ async def lists(caller):
         await caller.request("GET", f"/v1/{paths[caller.number % len(paths)]}")
 
 
+@attack(callers=48, late=True)
+async def queue_lists(caller):
+    """An empty partition counts toward no quota, but each list reads it."""
+    if caller.number == 0:
+        for number in range(150):
+            await caller.call("PUT", f"/v1/queues/wide-{number}", {"partitions": 64})
+    async for _ in caller.rounds():
+        await caller.request("GET", ["/v1/queues", "/v1/alarms"][caller.number % 2])
+
+
 @attack(callers=12)
 async def creates(caller):
     """The tasks are due within the timer window, so each also needs a timer."""

@@ -1969,6 +1969,9 @@ pub struct EraseShardResponse {
     /// In response to `erasing`: when the shard was last restored or recovered, or 0.
     #[prost(uint64, tag = "4")]
     pub rollback_ms: u64,
+    /// With `rollback_ms`: the version of `erasing` that the shard had just afterwards.
+    #[prost(uint64, tag = "5")]
+    pub version_at_rollback: u64,
 }
 /// A worker's requests for the jobs of one slot. See `service::jobs::worker_batches`.
 #[allow(clippy::all)]

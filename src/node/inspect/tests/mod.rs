@@ -411,6 +411,7 @@ fn erasures() -> ErasuresRow {
         client: "admin".parse().unwrap(),
         started_ms: 4,
         updated_ms: 5,
+        scanned_version: 5,
         cleanup: 6,
         progress: ErasureProgress { updates: 2, stage, counts: [1; 8] },
     };
@@ -545,7 +546,7 @@ pub fn fill(store: &Store) {
         waits_on_order: false,
         expires_ms: None,
         skips: 2,
-        kept_ms: Some(3),
+        created_ms: Some(3),
         wait: WaitState::Parked(destination_id().name),
     };
     put(store, Key::cursor(GROUP, id()), &cursor);

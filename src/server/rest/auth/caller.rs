@@ -154,7 +154,10 @@ impl HttpAuthenticator {
         // Refresh the session on every use. This keeps it alive, and gives a long-running request
         // the session's full lifetime.
         let resume = || service.sessions().resume(&id, service.real_ms());
-        if !is_possible_guess && let Ok(session) = resume() {
+        if !is_possible_guess
+            && let Ok(session) = resume()
+            && !service.is_erased(&session)
+        {
             return Ok((id, session));
         }
         let options = SessionOptions {

@@ -259,6 +259,20 @@ async fn repeated_cancellation_by_key_spares_newer_work() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn credentials_reach_a_namespace_that_has_the_name_of_an_erased_one() {
+    let server = TestServer::start().await;
+    let call = async |method, path: &str, body: Value| {
+        let response = server.call("root", method, path, &[], &body).await;
+        assert!(response.status.is_success(), "{path}: {}", response.body);
+    };
+    for _ in 0..2 {
+        call(Method::PUT, "/v1/namespaces/a", json!({})).await;
+        call(Method::POST, "/v1/tasks?namespace=a", task()).await;
+        call(Method::POST, "/v1/erasures", json!({"namespace": "a", "all": true})).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn task_lifecycle() {
     let server = TestServer::start().await;
     let key = [("idempotency-key", "order-7")];

@@ -82,28 +82,26 @@ impl Runner {
             request_cleanup(node, &[]);
             return Ok(false);
         }
-        let last_rollback = distribute(node, &erasing).await;
+        let shards = distribute(node, &erasing).await;
         // Only now has each shard's log the last entry that the nodes must purge.
-        if last_rollback.is_ok() {
+        if shards.is_ok() {
             self.distributed = erasing.version;
             let cleaning = unfinished.iter().filter(|erasure| erasure.cleanup > 0);
             request_cleanup(node, &Vec::from_iter(cleaning.copied()));
         }
         let mut has_advanced = false;
         for erasure in unfinished {
-            let turn = match (&last_rollback, &erasure.progress.stage) {
+            let turn = match (&shards, &erasure.progress.stage) {
                 (Err(problem), _) => Err(problem.clone()),
-                (Ok(last_ms), ErasureStage::Scanning(position)) => {
-                    self.scan(node, erasure, position, *last_ms).await
+                (Ok(shards), ErasureStage::Scanning(position)) => {
+                    self.scan(node, erasure, position, last_rollback_ms(shards)).await
                 }
-                (Ok(last_ms), stage) if *stage == ErasureStage::Cleaning(*last_ms) => {
-                    Ok(check_cleanup(node, erasure))
-                }
-                // A rollback may have brought rows back.
-                (Ok(_), _) => {
-                    let stage = ErasureStage::Scanning(ScanPosition::default());
-                    Ok(Turn::Advanced(ErasureProgress { stage, ..erasure.progress.clone() }))
-                }
+                (Ok(shards), stage) => Ok(match stage_after_rollback(erasure, stage, shards) {
+                    Some(stage) => {
+                        Turn::Advanced(ErasureProgress { stage, ..erasure.progress.clone() })
+                    }
+                    None => check_cleanup(node, erasure),
+                }),
             };
             match turn.unwrap_or_else(|problem| Turn::WaitingFor(problem.text)) {
                 Turn::Advanced(progress) => {
@@ -180,13 +178,42 @@ impl Runner {
     }
 }
 
-/// Sends the active selections to every shard. Returns the time of the last rollback of any shard.
-async fn distribute(node: &Arc<Node>, erasing: &ErasingRow) -> Result<InstantMs, Problem> {
+fn last_rollback_ms(shards: &[EraseShardResponse]) -> InstantMs {
+    shards.iter().map(|shard| shard.rollback_ms).max().unwrap_or(0)
+}
+
+/// Where a cleaning erasure must start again, if a shard was rolled back since its scan.
+///
+/// A rollback brings rows back only if the shard has lost the end of the scan. Otherwise another scan
+/// would only delete the new items that the shards have accepted since.
+fn stage_after_rollback(
+    erasure: &Erasure,
+    stage: &ErasureStage,
+    shards: &[EraseShardResponse],
+) -> Option<ErasureStage> {
+    let &ErasureStage::Cleaning(known_ms) = stage else { return None };
+    let last_ms = last_rollback_ms(shards);
+    let has_old_rows = |shard: &EraseShardResponse| {
+        shard.rollback_ms > known_ms && shard.version_at_rollback < erasure.scanned_version
+    };
+    if last_ms == known_ms {
+        None
+    } else if last_ms < known_ms || shards.iter().any(has_old_rows) {
+        Some(ErasureStage::Scanning(ScanPosition::default()))
+    } else {
+        Some(ErasureStage::Cleaning(last_ms))
+    }
+}
+
+/// Sends the active selections to every shard. Each responds with its last rollback.
+async fn distribute(
+    node: &Arc<Node>,
+    erasing: &ErasingRow,
+) -> Result<Vec<EraseShardResponse>, Problem> {
     let erasing = codec::encode(node.store.formats().write_format(), erasing).into();
     let request = EraseShardRequest { erasing, ..Default::default() };
     let calls = scan_order(node).into_iter().map(|group| send(node, group, request.clone()));
-    let mut responses = join_all(calls).await.into_iter();
-    responses.try_fold(0, |last_ms, response| Ok(response?.rollback_ms.max(last_ms)))
+    join_all(calls).await.into_iter().collect()
 }
 
 /// Asks all nodes, through this node's status, to remove the data of these erasures.
@@ -246,4 +273,49 @@ async fn store(node: &Node, erasure: &Erasure, progress: ErasureProgress) -> Res
         tracing::info!(erasure, "erased data is gone from the disks of all nodes");
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use boomerang_shard::RaiseFence;
+    use boomerang_wire::proto::{GetTaskRequest, StartErasure, Task};
+    use tokio::time::sleep;
+
+    use super::*;
+    use crate::test_util::{TestNode, unrouted_task};
+
+    #[tokio::test(start_paused = true)]
+    async fn rollback_repeats_the_cleaning_but_spares_newer_items() {
+        let fixture = TestNode::start().await.with_all_shards().await;
+        tokio::spawn(run(fixture.service.clone()));
+        let label = "customer=42".to_owned();
+        let request = StartErasure { namespace: "default".into(), label, ..Default::default() };
+        super::super::start(&fixture.service, &fixture.admin(), request).await.unwrap();
+        let erasure = || read(&fixture.node).unwrap().erasures.remove(0);
+        sleep(2 * IN_FLIGHT_WAIT).await;
+        let first = erasure();
+        assert_eq!(first.progress.stage, ErasureStage::Cleaning(0));
+
+        let labels = [("customer".to_owned(), "42".to_owned())].into();
+        let task = Task { labels, ..unrouted_task() };
+        let task_id = fixture.call(&fixture.client(), task).await.unwrap().task_id;
+        let now_ms = fixture.node.clock.now_ms();
+        for group in fixture.node.router.all_shards() {
+            let fence = Request::RaiseFence(RaiseFence { now_ms, initial_shards: 2 });
+            fixture.proposer().submit_and_wait(group, Proposal::Plain(fence)).await.unwrap();
+        }
+        sleep(2 * IN_FLIGHT_WAIT).await;
+        assert_eq!(erasure().progress.stage, ErasureStage::Cleaning(now_ms));
+        assert!(erasure().cleanup > first.cleanup, "a recovery leaves files with old rows");
+        let get = GetTaskRequest { task_id, ..Default::default() };
+        fixture.call(&fixture.client(), get).await.unwrap();
+
+        let lagging = EraseShardResponse {
+            rollback_ms: now_ms + 1,
+            version_at_rollback: first.cleanup - 1,
+            ..Default::default()
+        };
+        let stage = stage_after_rollback(&first, &first.progress.stage, &[lagging]);
+        assert_eq!(stage, Some(ErasureStage::Scanning(ScanPosition::default())));
+    }
 }

@@ -33,8 +33,12 @@ pub(crate) async fn handle(
     node.require_readable(group).await?;
     if request.selection.is_empty() {
         configure(node, group, codec::decode(&request.erasing)?).await?;
-        let rollback_ms = node.shard_meta(group)?.rollback_ms;
-        return Ok(EraseShardResponse { rollback_ms, ..Default::default() });
+        let meta = node.shard_meta(group)?;
+        // The system shard's rows and the erasure's stage can only be lost together.
+        let version_at_rollback =
+            if group == GroupId::SYSTEM { u64::MAX } else { meta.erasing_version_at_rollback };
+        let rollback_ms = meta.rollback_ms;
+        return Ok(EraseShardResponse { rollback_ms, version_at_rollback, ..Default::default() });
     }
     let selection: Selection = codec::decode(&request.selection)?;
     let mut counts = ErasedCounts::default();
@@ -57,7 +61,7 @@ pub(crate) async fn handle(
     if !node.router.serves_all() && !node.router.may_serve(group, Access::Read) {
         return Err(node.router.not_leader(group));
     }
-    Ok(EraseShardResponse { next, has_found, counts: counts.into(), rollback_ms: 0 })
+    Ok(EraseShardResponse { next, has_found, counts: counts.into(), ..Default::default() })
 }
 
 async fn configure(node: &Node, group: GroupId, erasing: ErasingRow) -> Result<(), Problem> {

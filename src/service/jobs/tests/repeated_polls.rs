@@ -1,4 +1,4 @@
-//! Copies of a poll that share a request ID.
+//! Copies of a poll that share a request ID, and leases that a poll must give back.
 
 use boomerang_faults::Fault;
 use futures::future::join_all;
@@ -6,6 +6,7 @@ use rand::rngs::StdRng;
 
 use super::*;
 use crate::api::with_request_id;
+use crate::auth::fingerprint::Fingerprint;
 
 const JOBS: usize = 12;
 
@@ -113,4 +114,48 @@ async fn repeat_renews_only_the_leases_that_are_still_valid() {
     fixture.heartbeat(&repeated[0]).await.unwrap();
     sleep(20 * SECOND).await;
     assert!(fixture.poll_copy("id", true, poll_request(2, 0)).await.is_empty());
+}
+
+#[tokio::test(start_paused = true)]
+async fn waiting_poll_of_a_revoked_worker_gets_no_job() {
+    for (partitions, removes_client) in [(1, false), (1, true), (4, false)] {
+        let settings = QueueSettings { partitions: Some(partitions), ..Default::default() };
+        let fixture = Fixture::start(settings).await;
+        let node = &fixture.test_node;
+        let client_id = || "mallory".to_owned();
+        let client = ClientRegistrationRequest {
+            client_id: client_id(),
+            password: "a long password".into(),
+            roles: vec!["worker".into()],
+            ..Default::default()
+        };
+        node.call(&node.admin(), client).await.unwrap();
+        let key = CreateApiKeyRequest { client_id: client_id(), ..Default::default() };
+        let key_id = node.call(&node.admin(), key).await.unwrap().key_id;
+        let row = node.node.directory.client(&client_id().parse().unwrap()).unwrap().unwrap();
+        let session = Arc::into_inner(node.session_of("mallory")).unwrap();
+        let session = session.opened_with(Some(Fingerprint::of(&row)), Some(key_id.clone()));
+        let session = Arc::new(session);
+        for is_revoked in [false, true] {
+            let revoke_and_submit = async {
+                sleep(5 * SECOND).await;
+                if is_revoked && removes_client {
+                    let remove = ClientDeregistrationRequest {
+                        client_id: client_id(),
+                        ..Default::default()
+                    };
+                    node.call(&node.admin(), remove).await.unwrap();
+                } else if is_revoked {
+                    let revoke = RevokeApiKeyRequest { key_id: key_id.clone() };
+                    node.call(&node.admin(), revoke).await.unwrap();
+                }
+                let retry = Some(RetryPolicy { max_attempts: 1, ..Default::default() });
+                fixture.submit([NewJob { retry, ..named("a") }]).await;
+            };
+            let poll = node.call(&session, poll_request(1, 20_000));
+            let (response, ()) = tokio::join!(poll, revoke_and_submit);
+            assert_eq!(names(&response.unwrap().leases), if is_revoked { "" } else { "a" });
+        }
+        assert_eq!(names(&fixture.poll(poll_request(1, 1_000)).await), "a");
+    }
 }

@@ -62,6 +62,23 @@ async fn key_resolves_to_follower_then_predecessor_then_last_finished() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn run_is_not_retried_after_a_newer_one_with_its_key() {
+    let fixture = start_node().await;
+    put(&fixture, "w", signal_workflow()).await;
+    let client = fixture.client();
+    let mut retries = Vec::new();
+    for input in ["1", "2"] {
+        let run_id = fixture.call(&client, replacing("k", input, 0)).await.unwrap().run_id;
+        fixture.call(&client, cancel_request(&run_id, "")).await.unwrap();
+        retries.push(proto::RetryRunRequest { run_id, step: String::new() });
+        tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+    }
+    let problem = fixture.expect_rejection(&client, retries.remove(0)).await;
+    assert_problem("the older run", &problem, Code::Conflict, "a newer run");
+    fixture.call(&client, retries.remove(0)).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
 async fn key_must_share_its_slot_with_the_concurrency_key() {
     let fixture = start_node().await;
     let definition = json!({"concurrency": {"key": "{{input}}", "limit": 1}, "steps": [{"id": "a", "signal": "go"}]});

@@ -228,6 +228,84 @@ async fn compensation_waits_for_the_job_of_a_child_run() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn compensation_waits_for_the_failure_handler_of_a_job() {
+    for is_cancelled in [false, true] {
+        let fixture = start_node().await;
+        let definition = json!({"steps": [
+            {"id": "reserve", "sleep": "0s", "compensate": {"sleep": "0s"}},
+            {"id": "charge", "after": ["reserve"], "queue": "q", "handler": "a", "failure_handler": "b"},
+        ]});
+        let run_id = start_admin_workflow(&fixture, definition).await;
+        let charge = claim(&fixture).await;
+        if is_cancelled {
+            fixture.call(&fixture.admin(), cancel_request(&run_id, "")).await.unwrap();
+            tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+        }
+        finish(&fixture, charge, Outcome::Fail).await;
+        let handler = claim(&fixture).await;
+        tokio::time::sleep(std::time::Duration::from_secs(5)).await;
+        let waiting = steps(&fixture, &run_id).await;
+        assert_eq!(waiting[2].started_ms, 0);
+        if !is_cancelled {
+            assert_eq!(reason(&waiting[1].waiting_on), Some(Reason::Child));
+        }
+        finish(&fixture, handler, Outcome::Complete).await;
+        wait_for_end(&fixture, &run_id).await;
+        assert_ne!(steps(&fixture, &run_id).await[2].started_ms, 0);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn run_does_not_wait_for_the_failure_handler_of_a_job_that_never_started() {
+    let fixture = start_node().await;
+    let step = json!({
+        "id": "a", "queue": "q", "handler": "a", "failure_handler": "b", "expires_after": "1s",
+    });
+    let run_id = start_admin_workflow(&fixture, json!({"steps": [step]})).await;
+    wait_for_end(&fixture, &run_id).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn retry_after_a_childs_failed_compensation_keeps_the_other_children() {
+    let fixture = start_node().await;
+    let inner = json!({"steps": [
+        {"id": "charge", "sleep": "0s", "compensate": {"queue": "q"}},
+        {"id": "ship", "after": ["charge"], "queue": "q"},
+    ]});
+    put(&fixture, "inner", inner).await;
+    let step = json!({"id": "pay", "workflow": "inner", "for_each": 2, "limit": 1});
+    let run_id = put_and_start(&fixture, json!({"steps": [step]})).await;
+    for outcome in [Outcome::Complete, Outcome::Fail, Outcome::Fail] {
+        finish(&fixture, claim(&fixture).await, outcome).await;
+    }
+    wait_for_end(&fixture, &run_id).await;
+    let retry = proto::RetryRunRequest { run_id: run_id.clone(), step: "pay".into() };
+    fixture.call(&fixture.client(), retry).await.unwrap();
+    // No worker is needed: the first child has succeeded, and the second is still partly undone.
+    wait_for_end(&fixture, &run_id).await;
+    assert!(steps(&fixture, &run_id).await[0].reason.contains("1 of 2 children failed"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn failed_compensation_of_a_child_run_is_not_bypassed() {
+    let fixture = start_node().await;
+    let inner = json!({"steps": [
+        {"id": "charge", "sleep": "0s", "compensate": {"queue": "q"}},
+        {"id": "ship", "after": ["charge"], "signal": "go", "timeout": "1s"},
+    ]});
+    put(&fixture, "inner", inner).await;
+    let step =
+        json!({"id": "pay", "workflow": "inner", "retry": {"attempts": 2, "interval": "1s"}});
+    let run_id = put_and_start(&fixture, json!({"steps": [step]})).await;
+    finish(&fixture, claim(&fixture).await, Outcome::Fail).await;
+    let run = wait_for_end(&fixture, &run_id).await;
+    assert!(run.reason.contains("compensation is incomplete: see child run"), "{run:?}");
+    let retry = proto::RetryRunRequest { run_id, step: String::new() };
+    let problem = fixture.expect_rejection(&fixture.client(), retry).await;
+    assert_problem("retry", &problem, Code::Conflict, "a compensation of a child run");
+}
+
+#[tokio::test(start_paused = true)]
 async fn job_gets_key_expiry_and_labels_within_the_limit() {
     let fixture = start_node().await;
     let step = json!({

@@ -289,6 +289,7 @@ fn index_keys(id: ItemId, job: &JobRow) -> Vec<Key> {
         && job.dead_letter_id.is_none()
         && job.pending_notifications == 0
         && job.stopping_handler.is_none()
+        && !job.run_awaits_handler
         && !job.has_pending_calls()
     {
         keys.push(Key::ended_job(GROUP, partition, job.number).into());

@@ -99,6 +99,22 @@ pub(super) fn random_step(rng: &mut StdRng) -> NewStep {
     }
 }
 
+#[test]
+fn signal_during_the_pause_ends_a_wait_that_is_past_its_timeout() {
+    for is_paused in [false, true] {
+        let (mut shard, id) = shard_with_leased_job(1);
+        let wait = step("a", StepAction::Wait(Some(Due::In(5_000))));
+        shard.request(1, JobRequest::RecordSteps(shard.leases[0], vec![wait]));
+        shard.request(1, finish(shard.leases[0], Report::Suspend));
+        if is_paused {
+            shard.apply(1, Request::PauseDelivery);
+        }
+        shard.request(9_000, signal(id, "a", ""));
+        let pending = shard.jobs()[&id].steps.as_ref().unwrap().entries[0].pending;
+        assert_eq!(pending.is_none(), is_paused);
+    }
+}
+
 /// A Raft log that leaves steps of every kind, a call, a cancellation, a child and removed steps.
 pub(crate) fn sample_log() -> Vec<Bytes> {
     let (mut shard, id) = shard_with_leased_job(1);

@@ -107,6 +107,62 @@ fn compensation_options_and_fan_out() {
 }
 
 #[test]
+fn unfinished_fan_out_is_undone_from_the_outputs_of_its_children() {
+    let undo = json!({"callback": URL, "for_each": "{{steps.each.output}}", "payload": "{{item}}"});
+    let definition = json!({"steps": [
+        compensated("first", &[]),
+        {"id": "each", "after": ["first"], "for_each": 40, "limit": 1, "callback": URL, "compensate": undo},
+    ]});
+    for is_cancelled in [false, true] {
+        let mut shard = TestShard::default();
+        let id = shard.start(&definition);
+        for _ in ["first", "each[0]"] {
+            shard.apply(vec![shard.due().1[0].settle(true)]);
+        }
+        let mut expected = vec![("each.compensate[0]".to_owned(), Bytes::from("\"each[0]\""))];
+        if is_cancelled {
+            shard.control(id, cancel());
+            expected.push(("each.compensate[1]".into(), "null".into()));
+        } else {
+            shard.apply(vec![shard.due().1[0].settle(false)]);
+        }
+        expected.push(("first.compensate".into(), "\"first\"".into()));
+        let mut called = Vec::new();
+        for _ in 0..100 {
+            let (mut requests, calls) = shard.due();
+            requests.extend(calls.iter().map(|call| call.settle(true)));
+            called.extend(calls.into_iter().map(|call| (call.name, call.payload)));
+            shard.apply(requests);
+        }
+        called.sort();
+        assert_eq!(called, expected);
+        assert_eq!(shard.run(id).compensation_failure, None);
+        shard.control(id, retry_from(None));
+        assert_eq!(shard.run_until_idle(&[]).len(), 41);
+        shard.assert_pruned_after_retention(&[id]);
+    }
+}
+
+#[test]
+fn retry_drops_the_early_answer_to_a_request_that_was_undone() {
+    for is_undone in [false, true] {
+        let mut charge =
+            json!({"id": "charge", "callback": URL, "payload": "{{steps.paid.token}}"});
+        if is_undone {
+            charge["compensate"] = json!({"callback": URL});
+        }
+        let paid = json!({"id": "paid", "after": ["pack"], "token": {}});
+        let mut shard = TestShard::default();
+        let id = shard.start(&json!({"steps": [charge, call("pack", &["charge"]), paid]}));
+        shard.control(id, RunAction::Resolve(StepRef::from(2), Wait::Token, Ok("1".into())));
+        shard.run_until_idle(&["pack"]);
+        shard.control(id, retry_from(None));
+        shard.run_until_idle(&[]);
+        assert_eq!(shard.states(id)[2], if is_undone { StepState::Running } else { Succeeded });
+    }
+}
+
+#[test]
 fn retry_repeats_step_whose_compensation_was_reset_and_then_skipped() {
     let mut shard = TestShard::default();
     let definition = json!({"concurrency": {"key": "k", "limit": 1}, "steps": [
