@@ -12,6 +12,7 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"io"
 	"maps"
 	"net/http"
 	"slices"
@@ -48,6 +49,30 @@ const (
 type claimState struct {
 	id       string
 	isRepeat bool // Set once a copy may have claimed jobs. Later copies only ask for those.
+	// Whether a copy has a claimBody. Only one may, because all copies share the link.
+	isReceiving  atomic.Bool
+	transferTime atomic.Int64 // From that copy's first byte to its latest, in nanoseconds.
+}
+
+// claimBody restarts the timeout of a claim whenever a part of its response arrives. On a slow
+// link, a repeat would only download the same jobs again, until their leases expire.
+type claimBody struct {
+	io.ReadCloser
+	call    *hedgedCall
+	timeout *time.Timer
+	started time.Time
+}
+
+func (b *claimBody) Read(buffer []byte) (int, error) {
+	b.timeout.Reset(b.call.attemptTimeout)
+	count, err := b.ReadCloser.Read(buffer)
+	b.call.claim.transferTime.Store(int64(time.Since(b.started)))
+	return count, err
+}
+
+func (b *claimBody) Close() error {
+	b.call.claim.isReceiving.Store(false)
+	return b.ReadCloser.Close()
 }
 
 // hedgeMode says when a call hedges.
@@ -126,6 +151,7 @@ func (b *hedgeBudget) refill() {
 type attempt struct {
 	ctx     context.Context
 	cancel  context.CancelFunc
+	timeout *time.Timer          // Set for a claim, whose ctx has no deadline.
 	node    atomic.Pointer[node] // Changes when the attempt follows a redirect.
 	started time.Time
 	options connectOptions
@@ -363,7 +389,17 @@ func (h *hedgedCall) addAttempt(n *node) *attempt {
 		a.wait = 0
 	}
 	timeout := min(h.attemptTimeout, h.retries.deadline.Sub(a.started))
-	a.ctx, a.cancel = context.WithTimeout(h.ctx, timeout)
+	if h.resend == jobClaim {
+		ctx, cancel := context.WithCancelCause(h.ctx)
+		a.ctx = ctx
+		a.timeout = time.AfterFunc(timeout, func() { cancel(context.DeadlineExceeded) })
+		a.cancel = func() {
+			a.timeout.Stop()
+			cancel(nil)
+		}
+	} else {
+		a.ctx, a.cancel = context.WithTimeout(h.ctx, timeout)
+	}
 	if h.resend == unsafeToResend && h.client.config.isHedgingOn() {
 		// Such a request may move on only while it is still connecting. The limit grows, so that a
 		// slow network still connects.
@@ -391,6 +427,10 @@ func (h *hedgedCall) send(a *attempt) {
 		if err != nil {
 			a.err = err
 			return
+		}
+		if h.resend == jobClaim && response.StatusCode == http.StatusOK &&
+			h.claim.isReceiving.CompareAndSwap(false, true) {
+			response.Body = &claimBody{response.Body, h, a.timeout, time.Now()}
 		}
 		a.isResponding.Store(true)
 		a.data, a.err = readResponse(response)

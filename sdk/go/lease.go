@@ -280,6 +280,10 @@ func (l *Lease) run(steps []JobStep) {
 		l.heartbeat()
 	}
 	l.stopIfDue()
+	if context.Cause(l.handlerCtx) == ErrLeaseLost {
+		l.finish(Value{}, errUnstarted)
+		return
+	}
 	var result Value
 	// This error remains if the handler calls runtime.Goexit.
 	err := errors.New("the handler exited without returning")

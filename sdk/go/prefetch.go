@@ -14,7 +14,7 @@ const (
 )
 
 var errUnstarted = &jobFailure{
-	error:   errors.New("the job was prefetched, but not started"),
+	error:   errors.New("the job was claimed, but not started"),
 	release: ReleaseScopeJob,
 }
 

@@ -41,6 +41,8 @@ const (
 	repeatClaim              = 30 * time.Second
 	repeatClaimWhileStopping = 5 * time.Second
 	repeatClaimDelayMax      = 500 * time.Millisecond
+	// How long the response to a claim should take to arrive, at most. Its leases run meanwhile.
+	claimTransferTarget = time.Second
 )
 
 // Handler runs one attempt of a job. Its result, which is nil, a []byte or any value that encodes
@@ -105,11 +107,12 @@ type Worker struct {
 	// All jobs that are claimed and not yet reported.
 	leases map[*Lease]struct{}
 	// The capacity that neither a job nor a claim in flight has taken.
-	free           capacity
-	prefetched     prefetchQueue
-	loadMeter      loadMeter
-	claimsInFlight int
-	sweepScheduled bool
+	free             capacity
+	prefetched       prefetchQueue
+	loadMeter        loadMeter
+	slotsInFlight    int // How many jobs the claims in flight ask for.
+	slotsInFlightMax int // See adaptToLink.
+	sweepScheduled   bool
 
 	started, registered, stopping bool
 	graceDeadline                 time.Time // Zero means no limit.
@@ -174,13 +177,14 @@ func newWorker(client *Client, config WorkerConfig, handlers map[string]Handler)
 		config.LoadMax = 100
 	}
 	w := &Worker{
-		client:     client,
-		config:     config,
-		logger:     client.config.Logger.With("worker", config.ID),
-		wakePoller: make(signal, 1),
-		wakeRun:    make(signal, 1),
-		ready:      make(chan struct{}),
-		leases:     map[*Lease]struct{}{},
+		client:           client,
+		config:           config,
+		logger:           client.config.Logger.With("worker", config.ID),
+		wakePoller:       make(signal, 1),
+		wakeRun:          make(signal, 1),
+		ready:            make(chan struct{}),
+		leases:           map[*Lease]struct{}{},
+		slotsInFlightMax: config.Concurrency + config.Prefetch,
 		free: capacity{
 			config.Concurrency,
 			config.Capacity.CPUMillis,
@@ -294,7 +298,7 @@ func (w *Worker) awaitShutdown() {
 	var giveUp <-chan time.Time
 	for {
 		w.mu.Lock()
-		idle := w.stopping && len(w.leases) == 0 && w.claimsInFlight == 0
+		idle := w.stopping && len(w.leases) == 0 && w.slotsInFlight == 0
 		deadline, leases := w.graceDeadline, slices.Collect(maps.Keys(w.leases))
 		w.mu.Unlock()
 		var graceEnded <-chan time.Time
@@ -456,25 +460,30 @@ func (w *Worker) poll() error {
 	r := w.request("/poll", claim)
 	r.wait = claim.Wait
 	var response wireLeases
-	sent, err := w.sendClaim(r, &response)
-	w.startJobs(claim, response.Leases, sent)
+	timing, err := w.sendClaim(r, &response)
+	w.startJobs(claim, response.Leases, timing)
 	return err
 }
 
-// sendClaim sends a request that claims jobs, and returns when it last did. While the claim's
-// outcome is unknown, it repeats the request until the leases would have expired, because each lost
-// lease costs its job an attempt.
-func (w *Worker) sendClaim(r request, response any) (sent time.Time, err error) {
+type claimTiming struct {
+	sent     time.Time     // When the request was last sent.
+	transfer time.Duration // From the response's first byte to its last.
+}
+
+// sendClaim sends a request that claims jobs. While the claim's outcome is unknown, it repeats the
+// request until the leases would have expired, because each lost lease costs its job an attempt.
+func (w *Worker) sendClaim(r request, response any) (timing claimTiming, err error) {
 	r.resend = jobClaim
 	r.claim = &claimState{id: rand.Text()}
 	due := time.Now().Add(r.wait)
 	var rejectedBy []*node
 	for failures := 1; ; failures++ {
-		sent = time.Now()
+		timing.sent = time.Now()
 		err = w.client.do(w.ctx, r, response)
+		timing.transfer = time.Duration(r.claim.transferTime.Load())
 		if err == nil || !r.claim.isRepeat ||
 			(!isTransient(err) && w.client.nodes.isConfirmed(err, &rejectedBy)) {
-			return sent, err
+			return timing, err
 		}
 		limit := max(repeatClaim, 3*w.config.HeartbeatInterval)
 		w.mu.Lock()
@@ -484,7 +493,7 @@ func (w *Worker) sendClaim(r request, response any) (sent time.Time, err error) 
 		w.mu.Unlock()
 		if time.Since(due) > limit ||
 			!sleep(w.ctx, min(backoff(failures, nil), repeatClaimDelayMax)) {
-			return sent, err
+			return timing, err
 		}
 		if failures == 1 {
 			w.logger.Warn("claim failed, repeating", "error", err)
@@ -505,6 +514,7 @@ func (w *Worker) reserve(finished []*report) *wireWorkerPoll {
 	if slots > 0 || len(finished) > 0 {
 		slots += w.prefetched.extraSlots
 	}
+	slots = min(slots, w.slotsInFlightMax-w.slotsInFlight)
 	if w.stopping || !w.registered || slots <= 0 {
 		return nil
 	}
@@ -517,7 +527,7 @@ func (w *Worker) reserve(finished []*report) *wireWorkerPoll {
 		taken = capacity{slots: taken.slots}
 	}
 	w.free.add(taken, -1)
-	w.claimsInFlight++
+	w.slotsInFlight += taken.slots
 	free := &Resources{
 		CPUMillis:   taken.cpuMillis,
 		MemoryBytes: taken.memoryBytes,
@@ -532,12 +542,13 @@ func (w *Worker) reserve(finished []*report) *wireWorkerPoll {
 }
 
 // startJobs ends the reservation of a claim, and starts the jobs that the claim returned.
-func (w *Worker) startJobs(claim *wireWorkerPoll, claimed []wireLease, sent time.Time) {
+func (w *Worker) startJobs(claim *wireWorkerPoll, claimed []wireLease, timing claimTiming) {
 	w.update(func() {
 		w.free.add(capacity{claim.Slots, claim.Free.CPUMillis, claim.Free.MemoryBytes}, +1)
-		w.claimsInFlight--
+		w.slotsInFlight -= claim.Slots
+		w.adaptToLink(len(claimed), timing.transfer)
 		for i := range claimed {
-			lease := newLease(w, &claimed[i], sent)
+			lease := newLease(w, &claimed[i], timing.sent)
 			w.leases[lease] = struct{}{}
 			w.free.add(lease.needs, -1)
 			if w.stopping {
@@ -556,6 +567,16 @@ func (w *Worker) startJobs(claim *wireWorkerPoll, claimed []wireLease, sent time
 			w.scheduleSweep()
 		}
 	})
+}
+
+// adaptToLink limits the claims in flight to the jobs that the link can deliver within
+// claimTransferTarget. The caller holds w.mu.
+func (w *Worker) adaptToLink(jobs int, transfer time.Duration) {
+	if jobs > 0 && transfer > claimTransferTarget {
+		w.slotsInFlightMax = max(1, int(time.Duration(jobs)*claimTransferTarget/transfer))
+	} else if transfer < claimTransferTarget/2 {
+		w.slotsInFlightMax = min(w.slotsInFlightMax+jobs, w.config.Concurrency+w.config.Prefetch)
+	}
 }
 
 // The caller holds w.mu.
@@ -614,9 +635,9 @@ func (w *Worker) sendReports(_ struct{}, reports []*report) {
 	var err error
 	if claim != nil {
 		r.timeout = reportWithClaimTimeout
-		var sent time.Time
-		sent, err = w.sendClaim(r, &response)
-		w.startJobs(claim, response.Leases, sent)
+		var timing claimTiming
+		timing, err = w.sendClaim(r, &response)
+		w.startJobs(claim, response.Leases, timing)
 	} else {
 		for _, report := range reports {
 			r.limitTo(report.lease.requestTimeout())

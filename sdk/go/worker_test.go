@@ -3,10 +3,13 @@ package boomerang
 import (
 	"context"
 	"crypto/rand"
+	"encoding/json"
 	"errors"
+	"io"
 	"net/http"
 	"path"
 	"runtime"
+	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -208,7 +211,7 @@ func TestOverloadedWorkerOffersNoResourcesUntilItRecovers(t *testing.T) {
 	equal(t, *worker.loadMeter.load, wantLoad)
 	const wantSlots, wantCPUMillis = 1, 0
 	equal(t, []int{claim.Slots, claim.Free.CPUMillis}, []int{wantSlots, wantCPUMillis})
-	worker.startJobs(claim, nil, time.Now())
+	worker.startJobs(claim, nil, claimTiming{sent: time.Now()})
 	// Force a second measurement. The counters have not advanced, so it finds the CPU idle.
 	worker.loadMeter.validUntil = time.Time{}
 	equal(t, worker.reserve(nil).Free.CPUMillis, 1000)
@@ -320,4 +323,57 @@ func TestStoppingWorkerStartsNoPrefetchedJob(t *testing.T) {
 	counts := must(client.GetQueue(t.Context(), job.Queue)).Counts
 	got := []int64{int64(job.Attempt), started.Load(), counts.Succeeded, counts.Running}
 	equal(t, got, []int64{1, count, count, 0})
+}
+
+// slowBody delivers at most 50 kB per second.
+type slowBody struct {
+	io.ReadCloser
+	ctx context.Context
+}
+
+func (b slowBody) Read(buffer []byte) (int, error) {
+	if !sleep(b.ctx, 20*time.Millisecond) {
+		return 0, b.ctx.Err()
+	}
+	return b.ReadCloser.Read(buffer[:min(len(buffer), 1000)])
+}
+
+func TestSlowClaimArrivesAndShrinksLaterClaims(t *testing.T) {
+	t.Parallel()
+	const concurrency = 4
+	var polls, slots atomic.Int32
+	slowLink := func(r *http.Request, send func() (*http.Response, error)) (*http.Response, error) {
+		response, err := send()
+		if err == nil && path.Base(r.URL.Path) == "poll" {
+			var poll struct{ Slots int32 }
+			check(json.NewDecoder(must(r.GetBody())).Decode(&poll))
+			slots.Store(poll.Slots)
+			polls.Add(1)
+			response.Body = slowBody{response.Body, r.Context()}
+		}
+		return response, err
+	}
+	client := newClient(t, Config{AttemptTimeout: time.Second, HTTPClient: intercept(slowLink)})
+	jobs := slices.Repeat([]NewJob{{Payload: strings.Repeat("x", 25_000)}}, concurrency)
+	ids, _ := startWorker(t, client, WorkerConfig{Concurrency: concurrency}, doNothing, jobs...)
+	await := func(condition func() bool) {
+		for deadline := time.Now().Add(testTimeout); !condition(); {
+			if time.Now().After(deadline) {
+				t.Fatal("timed out")
+			}
+			time.Sleep(10 * time.Millisecond)
+		}
+	}
+	direct := newClient(t, Config{})
+	for _, id := range ids {
+		await(
+			func() bool { return must(direct.GetJob(t.Context(), id)).State == JobStateSucceeded },
+		)
+		equal(t, must(direct.GetJob(t.Context(), id)).Attempt, 1)
+	}
+	idlePoll := polls.Load() + 2
+	await(func() bool { return polls.Load() >= idlePoll })
+	if slots.Load() == concurrency {
+		t.Fatal("the worker still asks for a job for every slot")
+	}
 }

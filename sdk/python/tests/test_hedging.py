@@ -83,16 +83,23 @@ class Handler(BaseHTTPRequestHandler):
                 return
             status, body = reply
             kind = b"problem+json" if status >= 400 and body else b"json"
-            self.wfile.write(
+            message = (
                 b"HTTP/1.1 %d -\r\nContent-Type: application/%b\r\nContent-Length: %d\r\n\r\n%b"
                 % (status, kind, len(body), body)
             )
+            while self.server.is_slow and len(message) > 1_000:
+                self.wfile.write(message[:1_000])
+                message = message[1_000:]
+                time.sleep(0.02)
+            self.wfile.write(message)
 
     do_GET = do_POST = do_PUT = do_DELETE = respond
 
 
 class Server(ThreadingHTTPServer):
     request_queue_size = 512
+    is_slow = False
+    """Whether to send at most 50 kB per second."""
 
     def __init__(self, reply: Callable[[Request], Reply]) -> None:
         super().__init__(("127.0.0.1", 0), Handler)
@@ -376,6 +383,43 @@ def test_claim_is_repeated_from_its_first_unknown_outcome(harness: Harness) -> N
         id
         and [request.claim for request in server.requests] == [(id, None)] * 2 + [(id, "true")] * 3
     )
+
+
+def test_slow_claim_arrives_and_shrinks_later_claims(harness: Harness, node: str) -> None:
+    with Boomerang(node, **ADMIN) as admin:
+        created = admin.create_job(queue=str(uuid.uuid4()), lease="1h", payload="x" * 25_000)
+        job = admin._request("GET", f"/v1/jobs/{created.id}")
+    leases = [
+        {"token": "1.1", "valid_for_ms": 3_600_000, "job": {**job, "id": id}} for id in "abcd"
+    ]
+    poll_ids: list[str | None] = []
+    reports: list[object] = []
+    slots: list[int] = []
+
+    def reply(request: Request) -> Reply:
+        body = json.loads(request.body or "{}")
+        reports.extend(body.get("reports", []))
+        claimed = []
+        if request.path.endswith("/poll"):
+            poll_ids.append(request.claim[0])
+            if poll_ids[-1] == poll_ids[0]:
+                claimed = leases
+            elif len(reports) >= len(leases):
+                slots.append(body["slots"])
+        results = [{"state": "succeeded"} for _ in body.get("reports", [])]
+        return 200, json.dumps({"terminate": False, "leases": claimed, "results": results}).encode()
+
+    server = harness.serve(reply)
+    server.is_slow = True
+    client = harness.client(server.url, attempt_timeout="1s")
+    worker = harness.worker(client, concurrency=len(leases), poll_wait="100ms")
+    running = harness.start(worker.run)
+    try:
+        wait_until(lambda: len(slots) >= 3)
+    finally:
+        worker.stop()
+        running.result(TIMEOUT)
+    assert max(slots) < len(leases)
 
 
 @pytest.mark.parametrize("addresses", [1, 2])

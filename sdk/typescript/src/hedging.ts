@@ -6,7 +6,7 @@
 import { BoomerangError, isNodeDown, isRetryable } from "./errors.js";
 import { type Node, type NodeList } from "./nodes.js";
 import { platform } from "./platform.js";
-import type { RequestOptions } from "./requests.js";
+import type { Claim, RequestOptions } from "./requests.js";
 import type { RetryState } from "./retries.js";
 import type { Attempt } from "./transport.js";
 import { TIMER_MAX_MS } from "./waiting.js";
@@ -56,6 +56,8 @@ export interface NodeAttempt extends Attempt {
   /** How long the node may hold the request. A hedge asks it to respond at once. */
   wait: number;
   isCancelled: boolean;
+  /** For a claim, when the first byte of the response arrived. */
+  respondedAt?: number;
 }
 
 /** Starts the attempts of one call, both retries and hedges, and picks the call's result. */
@@ -104,12 +106,13 @@ export class HedgedCall<T> {
 
   #start(node: Node): void {
     const { retries, request, hedging } = this;
+    const { claim } = request;
     const isHedge = this.#inFlight.length > 0;
-    if (request.claim) request.claim.isRepeat ||= isHedge;
+    if (claim) claim.isRepeat ||= isHedge;
     const attempt: NodeAttempt = {
       node,
       startedAt: performance.now(),
-      wait: isHedge || request.claim?.isRepeat ? 0 : (request.wait ?? 0),
+      wait: isHedge || claim?.isRepeat ? 0 : (request.wait ?? 0),
       timeout: retries.timeout,
       // A call that is unsafe to repeat can leave a node only while it is connecting. The limit
       // grows, so that a slow network still connects.
@@ -121,6 +124,7 @@ export class HedgedCall<T> {
       isCancelled: false,
       isResponding: false,
       abort: undefined,
+      onProgress: claim && (() => this.#onClaimProgress(claim, attempt)),
     };
     this.#inFlight.push(attempt);
     if (retries.idempotent) this.#schedule(hedging.delay + attempt.wait, () => this.#hedge());
@@ -133,6 +137,19 @@ export class HedgedCall<T> {
       },
       (error: unknown) => attempt.isCancelled || this.#onError(attempt, error),
     );
+  }
+
+  /**
+   * Restarts the timeout of a claim whose response is arriving. On a slow link, a repeat would only
+   * download the same jobs again, until their leases expire.
+   */
+  #onClaimProgress(claim: Claim, attempt: NodeAttempt): number | undefined {
+    const now = performance.now();
+    attempt.respondedAt ??= now;
+    // Only one copy continues, because all copies share the link.
+    if (this.#inFlight.find((other) => other.isResponding) !== attempt) return undefined;
+    claim.transferMs = now - attempt.respondedAt;
+    return this.retries.attemptTimeout;
   }
 
   #schedule(delay: number, action: () => void): void {

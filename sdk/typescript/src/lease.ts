@@ -314,6 +314,8 @@ export class ActiveLease implements Lease {
     } else if (isShort) {
       this.#monitor = new Monitor();
       await this.#heartbeat();
+      this.#stopIfDue(performance.now());
+      if (this.stopped === "lease_lost") return this.releaseUnstarted();
       this.#heartbeatAt = this.#nextHeartbeatAt(performance.now());
       this.#startLoops(this.#monitor);
     }
@@ -338,9 +340,9 @@ export class ActiveLease implements Lease {
     if (!this.#closed) this.#queueReport(report);
   }
 
-  /** Returns a prefetched job to its queue. */
+  /** Returns the job to its queue, without using an attempt. */
   releaseUnstarted(): void {
-    const fields = { error: "the job was prefetched, but not started" };
+    const fields = { error: "the job was claimed, but not started" };
     if (!this.#closed) this.#queueReport({ outcome: "release", fields });
   }
 

@@ -45,6 +45,8 @@ export interface Claim {
   readonly id: string;
   /** Set once a copy may have claimed jobs. Later copies only ask for those. */
   isRepeat: boolean;
+  /** Milliseconds from the response's first byte to its latest. */
+  transferMs: number;
 }
 
 export interface RequestOptions {

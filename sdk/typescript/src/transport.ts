@@ -22,6 +22,8 @@ export interface Attempt {
   abort: (() => void) | undefined;
   /** Set by the transport once a part of the response has arrived. */
   isResponding?: boolean;
+  /** Called for each part of the response. May return a new `timeout`, which counts from now. */
+  onProgress?: (() => number | undefined) | undefined;
 }
 
 export interface HttpRequest {
@@ -67,6 +69,7 @@ export class FetchTransport implements Transport {
 
   async send({ method, url, target, headers, body, attempt }: HttpRequest): Promise<HttpResponse> {
     const timer = abortAfter(attempt.timeout, undefined);
+    let timerStartedAt = performance.now();
     attempt.abort = timer.abort;
     try {
       const response = await this.#fetch(url + target, {
@@ -78,10 +81,17 @@ export class FetchTransport implements Transport {
         ...UNCACHED,
       });
       attempt.isResponding = true;
+      const onProgress = () => {
+        const timeout = attempt.onProgress?.();
+        // A quick response needs no second timer.
+        if (!timeout || performance.now() < timerStartedAt + timeout / 10) return;
+        timerStartedAt = performance.now();
+        timer.restart(timeout);
+      };
       return {
         status: response.type === "opaqueredirect" ? 307 : response.status,
         headers: response.headers,
-        text: await response.text(),
+        text: await (attempt.onProgress ? readText(response, onProgress) : response.text()),
       };
     } catch (error) {
       throw errorFromFetch(error, url);
@@ -92,6 +102,19 @@ export class FetchTransport implements Transport {
 
   stream(url: string, headers: Record<string, string>, signal: AbortSignal): Promise<Response> {
     return this.#fetch(url, { headers, redirect: "manual", signal });
+  }
+}
+
+async function readText(response: Response, onProgress: () => void): Promise<string> {
+  // Some implementations of `fetch` have no web streams.
+  const reader = response.body?.getReader?.();
+  if (!reader) return response.text();
+  const decoder = new TextDecoder();
+  for (let text = ""; ;) {
+    onProgress();
+    const { done, value } = await reader.read();
+    text += decoder.decode(value, { stream: !done });
+    if (done) return text;
   }
 }
 

@@ -59,6 +59,8 @@ const REPORT_TIMEOUT_MS = 5_000;
 const REPEAT_CLAIM_MS = 30_000;
 const REPEAT_CLAIM_WHILE_STOPPING_MS = 5_000;
 const REPEAT_CLAIM_DELAY_MAX_MS = 500;
+/** How long the response to a claim should take to arrive, at most. Its leases run meanwhile. */
+const CLAIM_TRANSFER_TARGET_MS = 1_000;
 /** Leases are supervised up to this much early, so that the worker rarely has to scan them. */
 const SUPERVISE_EARLY_MS = 100;
 /**
@@ -167,8 +169,9 @@ export class Worker {
   readonly #supervisionAlarm = new Alarm(() => this.#supervise());
   /** Unoccupied slots that the claims in flight may fill. */
   #reservedSlots = 0;
-  /** Number of polls and report requests in flight that may return leases. */
-  #claimsInFlight = 0;
+  /** How many jobs the polls and report requests in flight ask for. */
+  #slotsInFlight = 0;
+  #slotsInFlightMax = Infinity;
   #started = false;
   #registered = false;
   #stopping = false;
@@ -380,14 +383,14 @@ export class Worker {
     const slots = this.#claimableSlots(0);
     const poll = { ...this.#buildClaim(slots, []), wait: `${Math.ceil(this.#pollWait)}ms` };
     this.#reservedSlots += slots;
-    this.#claimsInFlight += 1;
+    this.#slotsInFlight += slots;
     try {
       const request = { ...REQUEST, body: poll, wait: this.#pollWait };
       const { response, sentAt } = await this.#sendClaim<Wire["Leases"]>("/poll", request);
       this.#startJobs(response.leases, sentAt);
     } finally {
       this.#reservedSlots -= slots;
-      this.#claimsInFlight -= 1;
+      this.#slotsInFlight -= slots;
     }
   }
 
@@ -404,7 +407,7 @@ export class Worker {
       body: `{"reports":${jsonArray(reports)}${claim}}`,
     };
     this.#reservedSlots += reserved;
-    if (slots) this.#claimsInFlight += 1;
+    this.#slotsInFlight += slots;
     try {
       const { response, sentAt } = await this.#sendClaim<Wire["ReportResults"]>(
         "/report",
@@ -425,7 +428,7 @@ export class Worker {
       else for (const report of reports) void this.#retryReport(report, error);
     }
     this.#reservedSlots -= reserved;
-    if (slots) this.#claimsInFlight -= 1;
+    this.#slotsInFlight -= slots;
     this.#notifyWaiters();
   }
 
@@ -433,22 +436,24 @@ export class Worker {
    * Sends a request that may claim jobs. While the claim's outcome is unknown, it repeats the
    * request until the leases would have expired, because each lost lease costs its job an attempt.
    */
-  async #sendClaim<T>(
+  async #sendClaim<T extends Pick<Wire["Leases"], "leases">>(
     pathSuffix: string,
     request: RequestOptions,
     hasClaim = true,
   ): Promise<{ response: T; sentAt: number }> {
     const { client, heartbeatInterval } = this.#context;
-    const claim = (request.claim = hasClaim ? { id: randomKey(), isRepeat: false } : undefined);
+    const claim = hasClaim ? { id: randomKey(), isRepeat: false, transferMs: 0 } : undefined;
+    request.claim = claim;
     const dueAt = performance.now() + (request.wait ?? 0);
     const rejectedBy: Node[] = [];
     for (let failures = 1; ; failures++) {
       const sentAt = performance.now();
       try {
-        return {
-          response: await client[SEND]<T>("POST", pathTo("workers", this.id) + pathSuffix, request),
-          sentAt,
-        };
+        const path = pathTo("workers", this.id) + pathSuffix;
+        const response = await client[SEND]<T>("POST", path, request);
+        if (claim && response?.leases?.length)
+          this.#adaptToLink(response.leases.length, claim.transferMs);
+        return { response, sentAt };
       } catch (error) {
         const limit = this.#stopping
           ? REPEAT_CLAIM_WHILE_STOPPING_MS
@@ -460,6 +465,13 @@ export class Worker {
         await sleep(Math.min(backoff(failures), REPEAT_CLAIM_DELAY_MAX_MS), undefined);
       }
     }
+  }
+
+  /** Limits the claims in flight to the jobs that the link can deliver within the target time. */
+  #adaptToLink(jobs: number, transferMs: number): void {
+    const targets = transferMs / CLAIM_TRANSFER_TARGET_MS;
+    if (targets > 1) this.#slotsInFlightMax = Math.max(1, Math.floor(jobs / targets));
+    else if (targets < 0.5) this.#slotsInFlightMax += jobs;
   }
 
   /** Makes one attempt to record steps. Each lease retries on its own. */
@@ -505,10 +517,13 @@ export class Worker {
   #claimableSlots(finished: number): number {
     if (this.#stopping || !this.#registered) return 0;
     // Concurrent claims would offer the same free CPU and memory twice.
-    if (this.#claimsInFlight && (this.#capacity.cpuMillis || this.#capacity.memoryBytes)) return 0;
+    if (this.#slotsInFlight && (this.#capacity.cpuMillis || this.#capacity.memoryBytes)) return 0;
     const slots = this.#concurrency + (this.#prefetched?.extraSlots ?? 0);
     const free = slots - this.#leases.size - this.#reservedSlots + finished;
-    return Math.max(0, Math.min(free, JOBS_PER_REQUEST));
+    return Math.max(
+      0,
+      Math.min(free, JOBS_PER_REQUEST, this.#slotsInFlightMax - this.#slotsInFlight),
+    );
   }
 
   /** Builds a claim. The resources of the `finished` leases count as free. */

@@ -1,7 +1,8 @@
 // Tests of how a worker reports and claims jobs. The scenarios cover the rest of its behavior.
 import assert from "node:assert/strict";
+import { text } from "node:stream/consumers";
 import { type TestContext, test } from "node:test";
-import { setImmediate as nextTurn } from "node:timers/promises";
+import { setImmediate as nextTurn, setTimeout as sleep } from "node:timers/promises";
 
 import {
   Boomerang,
@@ -14,7 +15,7 @@ import {
 } from "../src/node/index.js";
 import { platform } from "../src/platform.js";
 import { type MockRequest, MockServer, problem } from "./mock-server.js";
-import { ADMIN, eventually, startNode } from "./servers.js";
+import { ADMIN, eventually, listen, startNode } from "./servers.js";
 
 const leaseOn = (id: string, job = {}) => ({
   token: "1.1",
@@ -367,3 +368,41 @@ test("a worker with prefetch runs each job once, one at a time", async () => {
     await node.stop();
   }
 });
+
+for (const [name, transport] of Object.entries({ sockets: {}, fetch: { fetch } })) {
+  test(`a slow claim arrives, and later claims are smaller (${name})`, async (t) => {
+    const job = { payload: "x".repeat(25_000) };
+    const leases = ["a", "b", "c", "d"].map((id) => leaseOn(id, job));
+    const slots: number[] = [];
+    let firstPollId: unknown;
+    let reported = 0;
+    const server = await listen(async (request, response) => {
+      const body = JSON.parse((await text(request).catch(() => "")) || "{}");
+      const id = request.headers["boomerang-request-id"];
+      const isPoll = request.url!.endsWith("/poll");
+      if (isPoll) firstPollId ??= id;
+      if (isPoll && reported >= leases.length) slots.push(body.slots);
+      reported += body.reports?.length ?? 0;
+      const reply = JSON.stringify({
+        leases: isPoll && id === firstPollId ? leases : [],
+        results: body.reports?.map(() => ({})),
+      });
+      // At most 50 kB per second.
+      for (let at = 0; at < reply.length && !response.destroyed; at += 1_000) {
+        response.write(reply.slice(at, at + 1_000));
+        await sleep(20);
+      }
+      response.end();
+    });
+    const options = { url: server.url, ...ADMIN, attemptTimeout: "1s", ...transport } as const;
+    const worker = new Worker(
+      new Boomerang(options),
+      { "": () => {} },
+      { concurrency: leases.length, pollWait: "100ms", logger: () => {} },
+    );
+    const ended = worker.run();
+    t.after(() => (worker.stop(), ended.finally(server.stop)));
+    await eventually(() => slots.length >= 3);
+    assert(Math.max(...slots) < leases.length, `polls for ${slots} jobs`);
+  });
+}

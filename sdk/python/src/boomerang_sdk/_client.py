@@ -1156,8 +1156,7 @@ class Boomerang:
             # Single attempts are a worker's polls and heartbeats, which would clutter the trace.
             headers = {**_tracing.request_headers(), **headers}
         else:
-            attempts.backs_off = False
-            attempts.deadline = min(attempts.deadline, monotonic() + single_attempt_timeout)
+            attempts.limit_to_one_attempt(single_attempt_timeout)
         return self._retry(attempts, method, target, content, headers, traffic)
 
     def _retry(

@@ -202,7 +202,7 @@ class Race:
                         if not self._attempts.idempotent:
                             self._declare_winner(exchange)
                         exchange.send()
-                outcome = exchange.receive(exchange.deadline)
+                outcome = exchange.receive()
         except Exception as error:
             outcome = error
         finally:

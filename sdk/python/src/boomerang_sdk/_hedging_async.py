@@ -201,7 +201,7 @@ class AsyncRace:
                         if not self._attempts.idempotent:
                             self._declare_winner(exchange)
                         exchange.send()
-                outcome = await exchange.receive(exchange.deadline)
+                outcome = await exchange.receive()
         except Exception as error:
             outcome = error
         finally:

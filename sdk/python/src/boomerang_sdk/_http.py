@@ -13,7 +13,7 @@ import re
 import socket
 import ssl
 from collections import deque
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from time import monotonic
 from typing import Literal
@@ -125,8 +125,9 @@ class Connection:
         self._unread -= count
         return data[:count]
 
-    def read_all(self, deadline: float) -> bytes:
-        while part := self.read(deadline):
+    def read_all(self, deadline: float | Callable[[], float]) -> bytes:
+        """deadline: if it is a function, it is called before each part and after the last."""
+        while part := self.read(deadline() if callable(deadline) else deadline):
             self._body += part
             if len(self._body) > _BODY_BYTES_MAX:
                 raise _maybe_done(
@@ -217,6 +218,7 @@ class Exchange:
         self._has_permit = False
         self._connection: Connection | None = None
         self._head: Response | None = None
+        self._responded_at = 0.0
         self._is_reusable = False
         self._is_cancelled = False
 
@@ -237,7 +239,7 @@ class Exchange:
                 if self._attempts.idempotent
                 else math.inf
             )
-            return self.receive(min(pause_at, self.deadline))
+            return self.receive(pause_at)
         except (Unreachable, MaybeDone) as error:
             if pause_at < self.deadline and isinstance(
                 error.__cause__, (TimeoutError, socket.timeout)
@@ -271,14 +273,26 @@ class Exchange:
         self.overdue_at += self.wait
         self._connection.socket.send(self.request)
 
-    def receive(self, deadline: float) -> Response:
+    def receive(self, pause_at: float = math.inf) -> Response:
         assert self._connection
-        self._head = self._head or self._connection.read_head(deadline)
-        response = Response(
-            self._head.status, self._head.headers, self._connection.read_all(deadline)
-        )
+        self._head = self._head or self._connection.read_head(min(pause_at, self.deadline))
+        body = self._connection.read_all(lambda: min(pause_at, self._renew_deadline()))
         self._is_reusable = self._connection.is_reusable
-        return response
+        return Response(self._head.status, self._head.headers, body)
+
+    def _renew_deadline(self) -> float:
+        """Restarts the timeout of a claim whose response is arriving.
+
+        On a slow link, a repeat would only download the same jobs again, until their leases expire.
+        """
+        claim = self._attempts.claim
+        if claim and claim.receiver in (None, self):
+            now = monotonic()
+            self._responded_at = self._responded_at or now
+            claim.receiver = self
+            claim.transfer_seconds = now - self._responded_at
+            self.deadline = now + self._attempts.attempt_timeout
+        return self.deadline
 
     def cancel(self) -> None:
         """Ends the request from another thread or task. Must not run concurrently with `close`."""
@@ -290,6 +304,9 @@ class Exchange:
         self._release_permit()
 
     def close(self) -> None:
+        claim = self._attempts.claim
+        if claim and claim.receiver is self:
+            claim.receiver = None
         if self._connection and self._is_reusable and not self._is_cancelled:
             self._pool.put(self._connection)
         elif self._connection:

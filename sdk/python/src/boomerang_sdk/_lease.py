@@ -198,6 +198,9 @@ class Lease:
             self._heartbeat_ready = self._heartbeat_due = 0.0
             self._schedule(self)
             self._state.until(lambda: self._heartbeat_due or not self._is_held)
+            self._stop_if_due()
+            if self.stopped == "lease_lost":
+                return self._unstarted_report
         report = self._run_handler(handlers)
         if not self._is_announced:
             # The report makes the announcement unnecessary.
@@ -225,7 +228,7 @@ class Lease:
 
     @property
     def _unstarted_report(self) -> _output.Report:
-        return "release", {"token": self.token, "error": "the job was prefetched, but not started"}
+        return "release", {"token": self.token, "error": "the job was claimed, but not started"}
 
     def _start_prefetched(self, must_confirm: bool) -> bool:
         """Returns false if the job must not start.

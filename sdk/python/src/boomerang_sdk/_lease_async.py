@@ -201,6 +201,9 @@ class AsyncLease:
             self._heartbeat_ready = self._heartbeat_due = 0.0
             self._schedule(self)
             await self._state.until(lambda: self._heartbeat_due or not self._is_held)
+            self._stop_if_due()
+            if self.stopped == "lease_lost":
+                return self._unstarted_report
         report = await self._run_handler(handlers)
         if not self._is_announced:
             # The report makes the announcement unnecessary.
@@ -228,7 +231,7 @@ class AsyncLease:
 
     @property
     def _unstarted_report(self) -> _output.Report:
-        return "release", {"token": self.token, "error": "the job was prefetched, but not started"}
+        return "release", {"token": self.token, "error": "the job was claimed, but not started"}
 
     async def _start_prefetched(self, must_confirm: bool) -> bool:
         """Returns false if the job must not start.

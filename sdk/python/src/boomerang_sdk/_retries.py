@@ -58,6 +58,10 @@ class Claim:
         self.id = secrets.token_hex(16)
         self.is_repeat = False
         """Set once a copy may have claimed jobs. Later copies only ask for those."""
+        self.receiver: object = None
+        """The copy whose timeout restarts. Only one does, because all copies share the link."""
+        self.transfer_seconds = 0.0
+        """From the first byte of that copy's response to its latest."""
 
 
 def hedge_cost(request_bytes: int) -> int:
@@ -219,7 +223,7 @@ class Attempts:
         self.claim: Claim | None = None
         self.outcome_unknown = False
         self.has_paid_for_hedge = False
-        self._attempt_timeout = attempt_timeout + wait
+        self.attempt_timeout = attempt_timeout + wait
         self._failures = 0
         self._unreachable: set[str] = set()
         self._redirects_left = _REDIRECTS_MAX if redirects else 0
@@ -227,7 +231,13 @@ class Attempts:
     @property
     def timeout(self) -> float:
         """Timeout in seconds for the next attempt, capped by the call's deadline."""
-        return max(0.001, min(self._attempt_timeout, self.deadline - time.monotonic()))
+        return max(0.001, min(self.attempt_timeout, self.deadline - time.monotonic()))
+
+    def limit_to_one_attempt(self, timeout: float) -> None:
+        """Limits the call to `timeout` seconds, and to the retries that need no backoff."""
+        self.backs_off = False
+        self.attempt_timeout = min(self.attempt_timeout, timeout)
+        self.deadline = min(self.deadline, time.monotonic() + timeout)
 
     @property
     def prefers_redirect(self) -> bool:

@@ -67,6 +67,8 @@ _REPORT_TIMEOUT = 5.0
 _REPEAT_CLAIM = 30.0
 _REPEAT_CLAIM_WHILE_STOPPING = 5.0
 _REPEAT_CLAIM_DELAY_MAX = 0.5
+# Seconds that the response to a claim should take to arrive, at most. Its leases run meanwhile.
+_CLAIM_TRANSFER_TARGET = 1.0
 # Seconds after which a job that waits for a slot is released, so that another worker can run it.
 _PREFETCH_WAIT_MAX = 1.0
 # More IDs would make a heartbeat too large.
@@ -171,7 +173,9 @@ class Worker:
             client, self._executor, self._lifecycle.new_monitor(), self._slots.leases
         )
         self._log_uploads = LogUploads(self._executor, self._lifecycle.new_monitor())
-        self._api = _WorkerApi(self._lifecycle, client, self.id, self._heartbeat_interval)
+        self._api = _WorkerApi(
+            self._lifecycle, self._slots, client, self.id, self._heartbeat_interval
+        )
         self._registration = _Registration(
             self._lifecycle, self._slots, self._api, profile, self._heartbeat_interval
         )
@@ -470,6 +474,7 @@ class _Slots:
         # Jobs whose reports are in flight, and so no longer occupy slots.
         self._reporting: set[Lease] = set()
         self._reserved = 0
+        self._reserved_max = math.inf
         self._resources = resources
         self._lifecycle = lifecycle
         self._leases_changed = lifecycle.new_monitor()
@@ -503,6 +508,14 @@ class _Slots:
         with self._lifecycle.lock:
             self.leases.discard(lease)
             self._wake()
+
+    def adapt_to_link(self, jobs: int, transfer_seconds: float) -> None:
+        """Limits the claims in flight to the jobs that the link can deliver in the target time."""
+        with self._lifecycle.lock:
+            if transfer_seconds > _CLAIM_TRANSFER_TARGET:
+                self._reserved_max = max(1, jobs * _CLAIM_TRANSFER_TARGET // transfer_seconds)
+            elif transfer_seconds < _CLAIM_TRANSFER_TARGET / 2:
+                self._reserved_max += jobs
 
     # The caller of the following methods must hold the lock.
 
@@ -538,7 +551,8 @@ class _Slots:
             return 0
         occupied = len(self.leases) - len(self._reporting)
         count = self.count and self.count + self.extra_count
-        return max(0, min(count - occupied - self._reserved, _JOBS_PER_REQUEST))
+        free = int(min(count - occupied, self._reserved_max)) - self._reserved
+        return max(0, min(free, _JOBS_PER_REQUEST))
 
     def _may_poll(self) -> bool:
         """A full worker prefetches only with its reports, and leaves new jobs to idle workers."""
@@ -707,12 +721,14 @@ class _WorkerApi:
     def __init__(
         self,
         lifecycle: _Lifecycle,
+        slots: _Slots,
         client: Boomerang,
         worker_id: str,
         heartbeat_interval: float,
     ) -> None:
         self.worker_id = worker_id
         self._lifecycle = lifecycle
+        self._slots = slots
         self._client = client
         self._repeat_claim_for = max(_REPEAT_CLAIM, 3 * heartbeat_interval)
 
@@ -770,6 +786,8 @@ class _WorkerApi:
                     timeout=timeout + wait,
                     wait=wait,
                 )
+                if leases := response.get("leases"):
+                    self._slots.adapt_to_link(len(leases), claim.transfer_seconds)
                 return response, sent_at
             except BoomerangError as error:
                 limit = (

@@ -220,7 +220,10 @@ class Connection {
 
   #read(data: Buffer): void {
     if (!this.#exchange) return this.close();
-    this.#exchange.request.attempt.isResponding = true;
+    const { attempt } = this.#exchange.request;
+    attempt.isResponding = true;
+    const timeout = attempt.onProgress?.();
+    if (timeout) this.#setDeadline(performance.now() + timeout);
     const response = (this.#response ??= new ResponseParser());
     try {
       if (response.read(data)) this.#complete(response);
