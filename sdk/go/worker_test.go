@@ -117,7 +117,7 @@ func TestCancelledRunGivesGraceThenReleases(t *testing.T) {
 
 func TestTimeoutThatNodeSeesFirstIsNoCancellation(t *testing.T) {
 	const timeout = 2 * time.Second
-	delayPolls := func(r *http.Request, send func() (*http.Response, error)) (*http.Response, error) {
+	slowPoll := func(r *http.Request, send func() (*http.Response, error)) (*http.Response, error) {
 		response, err := send()
 		if path.Base(r.URL.Path) == "poll" {
 			time.Sleep(timeout)
@@ -132,7 +132,7 @@ func TestTimeoutThatNodeSeesFirstIsNoCancellation(t *testing.T) {
 		causes <- context.Cause(ctx)
 		return nil, ctx.Err()
 	}
-	client := newClient(t, Config{HTTPClient: intercept(delayPolls)})
+	client := newClient(t, Config{HTTPClient: intercept(slowPoll)})
 	job := NewJob{Timeout: timeout, Retry: &RetryPolicy{Attempts: 1}}
 	startWorker(t, client, WorkerConfig{}, handler, job)
 	equal(t, <-causes, ErrJobTimeout)

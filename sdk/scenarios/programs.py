@@ -381,6 +381,9 @@ class Batch:
                     self.on_step(worker, json.loads(line))
         except Exception as error:
             self.error = error
+        # A response to a killed worker stays in the buffer, and the finalizer would print an error.
+        with self.lock, suppress(OSError):
+            worker.stdin.close()
 
     def on_step(self, worker: Any, call: dict[str, Any]) -> None:
         run = self.runs[call["run"]]
