@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 import itertools
 import json
+import math
 import os
 import sys
 from collections import Counter, OrderedDict, defaultdict, deque
@@ -23,7 +24,7 @@ import pytest
 from hypothesis import HealthCheck, example, given, settings, strategies as st
 from pydantic import BaseModel, Field, SecretBytes, SecretStr
 
-from boomerang_sdk import ValidationError, _requests, _step_values, _values
+from boomerang_sdk import ValidationError, _framework, _requests, _step_values, _values
 from boomerang_sdk._step_values import step_converter
 from boomerang_sdk._values import Converter, at, converter
 
@@ -82,6 +83,11 @@ def with_attribute(kind: Any, value: Any, name: str) -> Case:
 
 def subclass(base: Any, value: Any) -> Case:
     return base, instance(type(next(NAMES), (base,), {"__module__": __name__}), value)[1]
+
+
+def root_model(hint: Any, value: Any) -> Case:
+    generic: Any = pydantic.RootModel
+    return generic[hint], generic[hint](value)
 
 
 def named_tuple(hint: Any) -> Any:
@@ -243,18 +249,86 @@ def test_step_result_arrives_with_or_without_its_annotation(case: Case, is_hidde
     assert fingerprint(arrived) == fingerprint(value)
 
 
-def test_unset_field_is_sent_unless_its_default_restores_it() -> None:
+def test_unset_field_is_sent_and_marked_if_its_default_restores_it() -> None:
     kind = model(
         int,
         0,
         tag=(Literal["a"], "a"),
         id=(UUID, Field(default_factory=uuid4)),
         changed=(list[int], []),
-        omitted=(Literal["a", "b"], "a"),
+        secret=(SecretStr, SecretStr("sk-123")),
+        excluded=(int, Field(0, exclude=True)),
+        infinite=(float, math.inf),
     )
     value = kind()
     value.changed.append(1)
-    assert converter(kind).encode(value) == {"tag": "a", "id": str(value.id), "changed": [1]}
+    assert converter(kind).encode(value) == {
+        "item": 0,
+        "tag": "a",
+        "id": str(value.id),
+        "changed": [1],
+        "$defaulted": ["item"],
+    }
+
+
+def replayed(value: Any, old: Any, new: Any, convert: Any = step_converter) -> Any:
+    """Reads a value after a deployment has replaced its type."""
+    stored = json.loads(json.dumps(convert(old).encode(value)))
+    if isinstance(old, type) and old.__name__ == new.__name__:
+        _step_values._stored_types[_step_values._name_of(old)] = new
+    return convert(new).decode(stored)
+
+
+@pytest.mark.parametrize("convert", [converter, step_converter, lambda _: step_converter(Any)])
+@pytest.mark.parametrize("default", [{"default": "paid"}, {}])
+@pytest.mark.parametrize(
+    "alias", [{}, {"alias": "Plan"}, {"serialization_alias": "Plan"}, {"validation_alias": "Plan"}]
+)
+@pytest.mark.parametrize(
+    "wrap",
+    [
+        lambda hint, value: (hint, value),
+        lambda hint, value: instance(model(hint, Field(alias="Item")), value),
+        lambda hint, value: instance(model(GenericAlias(dict, (int, hint))), {1: value}),
+        lambda hint, value: instance(record(hint), value),
+        lambda hint, value: root_model(GenericAlias(list, hint), [value]),
+    ],
+)
+def test_stored_value_outlives_its_default(
+    convert: Any, default: Any, alias: Any, wrap: Any
+) -> None:
+    def version(**default: Any) -> Any:
+        # An invalid default is common, and Pydantic accepts it only if the field is absent.
+        other: Any = {"other": (int, None)} if has_default else {}
+        return pydantic.create_model(
+            "Account",
+            __config__={"extra": "forbid"},
+            plan=(str, Field(**default, **alias)),
+            **other,
+        )
+
+    has_default = bool(default)
+    old, new = version(default="free"), version(**default)
+    old_hint, value = wrap(old, old())
+    new_hint, expected = wrap(new, new.model_construct(set(), plan="free"))
+    new_hint.__name__ = old_hint.__name__
+    assert fingerprint(replayed(value, old_hint, new_hint, convert)) == fingerprint(expected)
+
+
+def test_changed_default_keeps_a_batch_idempotent() -> None:
+    def key(kind: Any) -> str:
+        job: Any = {"payload": converter(kind).encode(kind())}
+        _framework.derive_idempotency_keys("batch", [job])
+        return str(job["idempotency_key"])
+
+    assert key(model(int, 1)) == key(model(int, 2))
+
+
+@pytest.mark.parametrize("hint", [Any, dict[str, Any], dict[str, int], record(int)])
+def test_unset_field_passes_through_other_types(hint: Any) -> None:
+    kind = model(int, 1)
+    passed = converter(hint).encode(converter(hint).decode(converter(kind).encode(kind())))
+    assert transferred(converter(model(int, 2)), passed).item == 1
 
 
 def test_unset_fields_are_sent_if_they_tell_a_union_apart() -> None:
