@@ -13,6 +13,7 @@ from collections.abc import Callable
 from datetime import UTC, date, datetime, time, timedelta, timezone
 from decimal import Decimal
 from enum import Enum, Flag, IntEnum
+from functools import partial
 from pathlib import Path
 from types import GenericAlias
 from typing import Any, Generic, Literal, NamedTuple, Optional, TypeVar, Union
@@ -153,6 +154,7 @@ AWKWARD_SCALARS = st.one_of(
 )
 AWKWARD_WRAPPERS: list[Callable[[Any, Any], Case]] = [
     lambda hint, value: (Any, value),
+    lambda hint, value: (kind := root_model(Any, None)[0], kind.model_construct(value)),
     lambda hint, value: (Union[str, float, list[Any], hint], value),
     lambda hint, value: subclass(record(hint), value),
     lambda hint, value: subclass(model(hint), value),
@@ -274,7 +276,7 @@ def test_unset_field_is_sent_and_marked_if_its_default_restores_it() -> None:
 def replayed(value: Any, old: Any, new: Any, convert: Any = step_converter) -> Any:
     """Reads a value after a deployment has replaced its type."""
     stored = json.loads(json.dumps(convert(old).encode(value)))
-    if isinstance(old, type) and old.__name__ == new.__name__:
+    if isinstance(old, type) and isinstance(new, type) and old.__name__ == new.__name__:
         _step_values._stored_types[_step_values._name_of(old)] = new
     return convert(new).decode(stored)
 
@@ -335,6 +337,68 @@ def test_unset_fields_are_sent_if_they_tell_a_union_apart() -> None:
     first, second = model(int, 0), model(str, "")
     kind, value = instance(model(Union[first, second]), second())
     assert type(transferred(converter(kind), value).item) is second
+
+
+ZONED = datetime(2030, 10, 27, 2, 30, fold=1, tzinfo=ZoneInfo("Europe/Oslo"))
+# Each builds a class from a name and a list of fields.
+RECORD_TYPES: dict[str, Any] = {
+    "dataclass": dataclasses.make_dataclass,
+    "slots": partial(dataclasses.make_dataclass, slots=True, frozen=True),
+    "tuple": NamedTuple,
+    "model": lambda name, fields: pydantic.create_model(name, **dict(fields)),
+}
+each_record_type = pytest.mark.parametrize("create", RECORD_TYPES.values(), ids=list(RECORD_TYPES))
+# A field that is plain JSON, one that needs its time zone, and one that needs the class's name.
+each_stored_form = pytest.mark.parametrize(
+    ("hint", "item"), [(int, 1), (datetime, ZONED), (float, math.inf)]
+)
+
+
+@each_record_type
+@each_stored_form
+@pytest.mark.parametrize("convert", [step_converter, lambda _: step_converter(Any)])
+def test_stored_field_gets_its_new_type(create: Any, hint: Any, item: Any, convert: Any) -> None:
+    old, new, unfit = (
+        create("Receipt", [("item", hint), ("total", total)]) for total in (str, Decimal, int)
+    )
+    value = old(item=item, total="9.90")
+    expected = new(item=item, total=Decimal("9.90"))
+    arrived = replayed(value, old, new, convert)
+    assert (type(arrived), repr(arrived)) == (new, repr(expected))
+    with pytest.raises(ValidationError, match="total"):
+        replayed(value, old, unfit, convert)
+
+
+@each_record_type
+@each_stored_form
+def test_stored_result_has_the_declared_class(create: Any, hint: Any, item: Any) -> None:
+    old, new = (create(name, [("item", hint)]) for name in ("Receipt", "Invoice"))
+    assert replayed(old(item=item), old, Optional[old]) == old(item=item)
+    with pytest.raises(ValidationError):
+        replayed([old(item=item)], GenericAlias(list, old), list[str])
+    if item is math.inf:
+        with pytest.raises(ValidationError, match="Receipt"):
+            replayed(old(item=item), old, new)
+    else:
+        assert repr(replayed(old(item=item), old, new)) == repr(new(item=item))
+
+
+def test_result_of_a_lambda_gets_its_declared_type() -> None:
+    old, new = record(int), model(int)
+    stored = step_converter(Any).encode([old(1)])
+    assert step_converter(GenericAlias(list, new)).decode(stored) == [new(item=1)]
+
+
+@each_record_type
+@each_stored_form
+@pytest.mark.parametrize("convert", [step_converter, lambda _: step_converter(Any)])
+def test_removed_field_is_ignored(create: Any, hint: Any, item: Any, convert: Any) -> None:
+    old = create("Receipt", [("removed", str), ("item", hint)])
+    new = create("Receipt", [("item", hint)])
+    arrived = replayed(old(removed="a", item=item), old, new, convert)
+    assert (type(arrived), repr(arrived)) == (new, repr(new(item=item)))
+    # A leftover would keep the handler from passing the value on.
+    assert convert(new).encode(arrived) == convert(new).encode(new(item=item))
 
 
 @dataclasses.dataclass

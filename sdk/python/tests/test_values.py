@@ -7,7 +7,7 @@ from decimal import Decimal
 from enum import Enum
 from functools import partial, wraps
 from http import HTTPStatus
-from typing import Any, Literal, NewType, Optional, TypedDict, Union
+from typing import Any, Literal, NamedTuple, NewType, Optional, TypedDict, Union
 from uuid import UUID, uuid4
 from zoneinfo import ZoneInfo
 
@@ -162,6 +162,15 @@ def test_decoding_accepts_other_producers() -> None:
         "new_field": 1,
     }
     assert converter(Order).decode(wire) == ORDER
+
+
+def test_named_tuple_is_stored_by_name() -> None:
+    class Point(NamedTuple):
+        x: int
+        y: int = 0
+
+    assert converter(Point).encode(Point(1, 2)) == {"x": 1, "y": 2}
+    assert converter(list[Point]).decode([{"x": 1, "z": 3}, [1, 2]]) == [Point(1), Point(1, 2)]
 
 
 def test_result_type_comes_from_the_annotation() -> None:

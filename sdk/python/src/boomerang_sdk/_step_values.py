@@ -3,10 +3,15 @@
 A lambda or a wrapper hides the annotation, and the step must not fail for that once its function
 has had its effect. The stored form is `{"$type": "module:name", FORM: ...}`, with one of:
 
-- `value`: the JSON for that type, as in a payload;
+- `value`: the JSON for that type, as in a payload. `zones` has the time zones that it lacks. If
+  only those keep the annotation from describing the result, `$type` is `declared`;
 - `items`: the contents of a collection, or of a value that JSON would change;
-- `attributes`: the state of a dataclass or model that JSON would change. A model's
+- `attributes`: the state of a dataclass, model or named tuple that JSON would change. A model's
   `model_fields_set` is in `set`.
+
+A deployment may change an annotation, so a replay checks the result and each attribute against its
+own, and drops the attributes that no longer have one. It skips those that had none or did not fit
+when they were stored: the result with `unfit`, and the attributes in `undeclared`.
 
 Stored data never causes an import. It can name only the types in `_ITEMS`, and those that have been
 imported and that a payload could have.
@@ -14,14 +19,16 @@ imported and that a payload could have.
 
 from __future__ import annotations
 
+import copy
 import dataclasses
 import sys
+import typing
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Iterable
 from contextlib import suppress
-from datetime import datetime, timedelta
+from datetime import datetime, timedelta, timezone
 from functools import lru_cache, partial
-from typing import Any
+from typing import Any, Literal, Union
 from weakref import WeakValueDictionary
 from zoneinfo import ZoneInfo
 
@@ -34,10 +41,12 @@ from ._values import (
     checked,
     converter,
     is_model,
+    is_named_tuple,
     type_of,
 )
 
 _TYPE = "$type"
+_DECLARED = "declared"
 _FACTORIES = {kind.__name__: kind for kind in (list, set, dict, int, float, str)}
 
 
@@ -105,6 +114,100 @@ def _is_typed(stored: Any) -> bool:
     return isinstance(stored, dict) and _TYPE in stored
 
 
+def _is_record(kind: type) -> bool:
+    return dataclasses.is_dataclass(kind) or is_model(kind) or is_named_tuple(kind)
+
+
+@lru_cache(maxsize=4_096)
+def _field_types(kind: Any) -> dict[str, Any]:
+    if is_model(kind):
+        return {name: field.annotation for name, field in kind.model_fields.items()}
+    hints: dict[str, Any] = {}
+    # An annotation may use a name that is local, or exists only for type checkers.
+    with suppress(Exception):
+        hints = typing.get_type_hints(kind)
+    if dataclasses.is_dataclass(kind):
+        return {field.name: hints.get(field.name, Any) for field in dataclasses.fields(kind)}
+    return {name: hints.get(name, Any) for name in getattr(kind, "_fields", hints)}
+
+
+def _fits(value: Any, hint: Any) -> bool:
+    """Like `isinstance` for an annotation. It is true for those that it cannot check."""
+    kind = typing.get_origin(hint) or hint
+    arguments = typing.get_args(hint)
+    if kind is Union:
+        return any(_fits(value, member) for member in arguments)
+    if kind is Literal:
+        return value in arguments
+    if kind is typing.Annotated:
+        return _fits(value, arguments[0])
+    if hasattr(kind, "__supertype__"):
+        return _fits(value, kind.__supertype__)
+    if hasattr(kind, "__required_keys__"):
+        return isinstance(value, dict) and all(
+            _fits(value[name], field) if name in value else name not in kind.__required_keys__
+            for name, field in _field_types(kind).items()
+        )
+    with suppress(TypeError):
+        if not isinstance(value, {None: type(None), float: (float, int)}.get(kind, kind)):
+            return False
+    if isinstance(value, dict) and len(arguments) == 2:
+        return all(all(map(_fits, pair, arguments)) for pair in value.items())
+    if kind is tuple and arguments and ... not in arguments:
+        return len(value) == len(arguments) and all(map(_fits, value, arguments))
+    if arguments and type_of(value) in (list, tuple, set, frozenset, deque):
+        return all(_fits(item, arguments[0]) for item in value)
+    return True
+
+
+def _map_datetimes(value: Any, convert: Callable[[datetime], datetime]) -> Any:
+    """Returns a copy with each `datetime` converted."""
+    kind = type_of(value)
+    if kind is datetime:
+        return convert(value)
+    if kind is dict:
+        return dict(_map_datetimes(list(value.items()), convert))
+    if kind in (list, tuple, set, frozenset) or is_named_tuple(kind):
+        return getattr(kind, "_make", type(value))(_map_datetimes(item, convert) for item in value)
+    if _is_record(kind):
+        value = copy.copy(value)
+        for name in _field_types(kind).keys() & attributes(value):
+            object.__setattr__(value, name, _map_datetimes(getattr(value, name), convert))
+    return value
+
+
+def _encode_value(convert: Converter, value: Any) -> dict[str, Any]:
+    """Returns the form `value`."""
+    zones: dict[str, Any] = {}
+
+    def remove_zone(time: datetime) -> datetime:
+        if not isinstance(time.tzinfo, ZoneInfo):
+            return time
+        zones[time.isoformat()] = [time.tzinfo.key, time.fold]
+        return time.replace(tzinfo=timezone(time.utcoffset() or timedelta()), fold=0)
+
+    def encode(value: Any) -> Any:
+        return {"value": convert.encode(_map_datetimes(value, remove_zone)), "zones": zones}
+
+    with suppress(Exception):
+        return {"value": convert.encode(value)}
+    return dict(checked(Converter(encode, partial(_decode_value, convert))).encode(value))
+
+
+def _decode_value(convert: Converter, stored: dict[str, Any]) -> Any:
+    def add_zone(time: datetime) -> datetime:
+        if time.isoformat() not in stored["zones"]:
+            return time
+        key, fold = stored["zones"][time.isoformat()]
+        try:
+            return time.replace(tzinfo=ZoneInfo(key), fold=fold)
+        except LookupError:
+            raise ValidationError(f"the time zone {key} is not installed") from None
+
+    value = convert.decode(stored["value"])
+    return _map_datetimes(value, add_zone) if "zones" in stored else value
+
+
 def _encode(value: Any) -> Any:
     """Leaves JSON as it is."""
     kind = type(value)
@@ -122,17 +225,25 @@ def _encode_typed(value: Any) -> dict[str, Any]:
     name = _name_of(kind)
     _stored_types[name] = kind
     try:
-        return {_TYPE: name, "value": converter(kind).encode(value)}
+        return {_TYPE: name, **_encode_value(converter(kind), value)}
     except Exception as error:  # A constructor or validator can raise anything.
         if kind in _ITEMS:
             return {_TYPE: name, "items": _encode(list(_ITEMS[kind][0](value)))}
-        if isinstance(value, tuple) and hasattr(kind, "_make"):
-            return {_TYPE: name, "items": _encode(list(value))}
         if hasattr(kind, "get_secret_value"):
             return {_TYPE: name, "items": [_encode(value.get_secret_value())]}
-        if dataclasses.is_dataclass(kind) or is_model(kind):
+        if _is_record(kind):
+            state = attributes(value)
+            hints = _field_types(kind)
+            undeclared = [
+                key for key, item in state.items() if not (key in hints and _fits(item, hints[key]))
+            ]
             fields_set = {"set": sorted(value.model_fields_set)} if is_model(kind) else {}
-            return {_TYPE: name, "attributes": _encode(attributes(value)), **fields_set}
+            return {
+                _TYPE: name,
+                "attributes": _encode(state),
+                "undeclared": undeclared,
+                **fields_set,
+            }
         if isinstance(error, ValidationError):
             raise
         raise ValidationError(str(error)) from None
@@ -148,12 +259,10 @@ def _decode(stored: Any) -> Any:
     kind: Any = _find_type(str(stored[_TYPE]))
     try:
         if "value" in stored:
-            return converter(kind).decode(stored["value"])
-        if "attributes" in stored:
-            return _restore(kind, dict(_decode(stored["attributes"])), stored.get("set", ()))
+            return _decode_value(converter(kind), stored)
+        if "attributes" in stored and _is_record(kind):
+            return _restore(kind, stored)
         items = list(_decode(stored["items"]))
-        if issubclass(kind, tuple) and hasattr(kind, "_make"):
-            return kind._make(items)
         return kind(*items) if hasattr(kind, "get_secret_value") else _ITEMS[kind][1](items)
     except ValidationError:
         raise
@@ -161,11 +270,50 @@ def _decode(stored: Any) -> Any:
         raise ValidationError(f"cannot be restored as {kind.__name__}") from error
 
 
-def _restore(kind: Any, state: dict[str, Any], fields_set: Iterable[str]) -> Any:
-    """Builds a dataclass or model without its constructor. New fields get their defaults."""
-    if is_model(kind):
+def _decode_as(hint: Any, stored: Any) -> Any:
+    """Converts a value that no longer fits its annotation, as if it had been stored as JSON."""
+    value = _decode(stored)
+    if _fits(value, hint):
+        return value
+    zones: dict[str, Any] = {}
+
+    def to_json(part: Any) -> Any:
+        if isinstance(part, list):
+            return list(map(to_json, part))
+        if not isinstance(part, dict):
+            return part
+        if not _is_typed(part):
+            return {key: to_json(item) for key, item in part.items()}
+        if "value" in part:
+            zones.update(part.get("zones", {}))
+            return part["value"]
+        if part[_TYPE] in map(_name_of, (list, tuple)):
+            return to_json(part["items"])
+        if part[_TYPE] == _name_of(dict) and all(type(key) is str for key, _ in part["items"]):
+            return {key: to_json(item) for key, item in part["items"]}
+        raise ValidationError(f"its stored {part[_TYPE]} cannot be converted: declare that type")
+
+    return _decode_value(converter(hint), {"value": to_json(stored), "zones": zones})
+
+
+def _restore(kind: Any, stored: dict[str, Any]) -> Any:
+    """Builds a record without its constructor. New fields get their defaults."""
+    hints = _field_types(kind)
+    undeclared = stored.get("undeclared", ())
+    state = {
+        name: at(
+            f".{name}", _decode if name in undeclared else partial(_decode_as, hints[name]), item
+        )
+        for name, item in dict(stored["attributes"]).items()
+        if name in hints or name in undeclared
+    }
+    if is_named_tuple(kind):
+        state = {**kind._field_defaults, **state}
+        value = kind._make(map(state.get, hints))
+        required = list(hints)
+    elif is_model(kind):
         private = {name: state.pop(name) for name in kind.__private_attributes__ if name in state}
-        value = kind.model_construct(set(fields_set), **state)
+        value = kind.model_construct(_fields_set=state.keys() & stored.get("set", ()), **state)
         for name, item in private.items():
             setattr(value, name, item)
         required = [name for name, field in kind.model_fields.items() if field.is_required()]
@@ -178,7 +326,8 @@ def _restore(kind: Any, state: dict[str, Any], fields_set: Iterable[str]) -> Any
             elif field.default is not dataclasses.MISSING:
                 state.setdefault(field.name, field.default)
         for name, item in state.items():
-            object.__setattr__(value, name, item)
+            if name in hints or hasattr(kind, name) or hasattr(value, "__dict__"):
+                object.__setattr__(value, name, item)
         required = [field.name for field in fields if field.init]
     for name in required:
         if name not in state:
@@ -189,21 +338,28 @@ def _restore(kind: Any, state: dict[str, Any], fields_set: Iterable[str]) -> Any
 _TYPED = checked(Converter(_encode_typed, _decode))
 
 
-def _encode_result(declared: Converter, value: Any) -> Any:
+def _encode_result(hint: Any, declared: Converter, value: Any) -> Any:
     with suppress(Exception):
-        if not _is_typed(encoded := declared.encode(value)):
-            return encoded
-    return _TYPED.encode(value)
+        stored = _encode_value(declared, value)
+        if "zones" in stored:
+            return {_TYPE: _DECLARED, **stored}
+        if not _is_typed(stored["value"]):
+            return stored["value"]
+    stored = _TYPED.encode(value)
+    return stored if _fits(value, hint) else {**stored, "unfit": True}
+
+
+def _decode_result(hint: Any, declared: Converter, stored: Any) -> Any:
+    if not _is_typed(stored):
+        return declared.decode(stored)
+    if stored[_TYPE] == _DECLARED:
+        return _decode_value(declared, stored)
+    return _decode(stored) if "unfit" in stored else _decode_as(hint, stored)
 
 
 def step_converter(hint: Any) -> Converter:
     """Raises `TypeError` if values of this type cannot be stored."""
-    return _with_fallback(converter(hint))
-
-
-@lru_cache(maxsize=4_096)
-def _with_fallback(declared: Converter) -> Converter:
+    declared = converter(hint)
     return Converter(
-        partial(_encode_result, declared),
-        lambda stored: _decode(stored) if _is_typed(stored) else declared.decode(stored),
+        partial(_encode_result, hint, declared), partial(_decode_result, hint, declared)
     )

@@ -115,9 +115,15 @@ def is_model(kind: type) -> bool:
     return hasattr(kind, "model_validate_json")
 
 
+def is_named_tuple(kind: type) -> bool:
+    return issubclass(kind, tuple) and hasattr(kind, "_fields")
+
+
 def attributes(value: Any) -> dict[str, Any]:
-    """Returns the state of a dataclass or a Pydantic model, without cached properties."""
+    """Returns the state of a dataclass, model or named tuple, without cached properties."""
     kind = type(value)
+    if is_named_tuple(kind):
+        return dict(zip(value._fields, value))
     state = {
         name: item
         for name, item in getattr(value, "__dict__", {}).items()
@@ -364,7 +370,7 @@ def _sequence(kind: type, members: list[Converter], is_fixed: bool) -> Converter
         ]
 
     decode = partial(convert, [member.decode for member in members])
-    build = getattr(kind, "_make", SORTED_TYPES.get(kind, kind))
+    build = SORTED_TYPES.get(kind, kind)
     return Converter(
         partial(convert, [member.encode for member in members]), lambda value: build(decode(value))
     )
@@ -400,7 +406,7 @@ def _reject_unknown(names: Collection[str], known: Collection[str], kind: type) 
 
 
 def _record(declared: Any, compiled: dict[Any, Converter]) -> Converter:
-    """Compiles a dataclass or a TypedDict, which may have type arguments."""
+    """Compiles a dataclass, a named tuple or a TypedDict, which may have type arguments."""
     kind = typing.get_origin(declared) or declared
     arguments = dict(zip(getattr(kind, "__parameters__", ()), typing.get_args(declared)))
     encoders: dict[str, Convert] = {}
@@ -424,11 +430,18 @@ def _record(declared: Any, compiled: dict[Any, Converter]) -> Converter:
                 for field in dataclasses.fields(value)
                 if field.init
             }
+        elif is_tuple and isinstance(value, kind):
+            value = attributes(value)
         _reject_unknown(_expect(value, dict, kind.__name__), encoders, kind)
         return convert(encoders, value)
 
     def decode(value: Any) -> Any:
+        # Pydantic and `json` write a named tuple as a list.
+        if is_tuple and isinstance(value, list) and len(value) == len(decoders):
+            value = dict(zip(decoders, value))
         fields = convert(decoders, value)
+        if is_tuple:
+            return kind._make(map({**kind._field_defaults, **fields}.get, kind._fields))
         try:
             return kind(**fields)
         except (TypeError, ValueError) as error:
@@ -438,7 +451,11 @@ def _record(declared: Any, compiled: dict[Any, Converter]) -> Converter:
     compiled[declared] = Converter(encode, decode)
     hints = _type_hints(kind, kind.__name__)
     is_dataclass = dataclasses.is_dataclass(kind)
-    if is_dataclass:
+    is_tuple = is_named_tuple(kind)
+    if is_tuple:
+        hints = {name: hints.get(name, Any) for name in kind._fields}
+        required = [name for name in hints if name not in kind._field_defaults]
+    elif is_dataclass:
         parameters = inspect.signature(kind).parameters
         hints = {name: hints.get(name, Any) for name in parameters}
         required = [
@@ -663,15 +680,6 @@ def _pydantic(kind: Any) -> Converter:
     return Converter(encode, decode)
 
 
-def _named_tuple(kind: Any, compiled: dict[Any, Converter]) -> Converter:
-    # Registered before its fields, which may refer to it.
-    compiled[kind] = Converter(lambda value: items.encode(value), lambda value: items.decode(value))
-    hints = _type_hints(kind, kind.__name__)
-    members = [_compile(hints.get(name, Any), compiled) for name in kind._fields]
-    items: Converter = _sequence(kind, members, is_fixed=True)
-    return items
-
-
 def _compile(hint: Any, compiled: dict[Any, Converter]) -> Converter:
     hint = type(None) if hint is None else hint
     if found := _SCALARS.get(Any if isinstance(hint, TypeVar) else hint) or compiled.get(hint):
@@ -703,8 +711,8 @@ def _compile(hint: Any, compiled: dict[Any, Converter]) -> Converter:
             return _literal(list(kind))
         if issubclass(kind, PurePath):
             return _scalar(kind, str, kind)
-        if issubclass(kind, tuple) and hasattr(kind, "_fields"):
-            return _named_tuple(kind, compiled)
+        if is_named_tuple(kind):
+            return _record(hint, compiled)
         if hasattr(kind, "__get_pydantic_core_schema__") and "pydantic" in sys.modules:
             return _pydantic(kind)
     if dataclasses.is_dataclass(kind) or hasattr(kind, "__required_keys__"):
