@@ -19,6 +19,7 @@ from typing import Any
 
 import celery_app
 import pytest
+from celery import chain, chord
 from celery_deployment import LEASE_SECONDS, Deployment, kill
 from kombu import Connection, Exchange, Queue
 from kombu.common import Broadcast
@@ -521,6 +522,25 @@ def test_revoking_a_waiting_task_needs_no_worker(busy_node: str, tmp_path: Path)
             revoked.id: "cancelled",
             kept.id: "scheduled",
         }
+
+
+@pytest.mark.parametrize("canvas", [chain, lambda first, last: chord([first], last)])
+def test_later_worker_discards_the_revoked_end_of_a_canvas(
+    busy_node: str, tmp_path: Path, canvas: Any
+) -> None:
+    with deploy([busy_node], tmp_path, result_backend=f"file://{tmp_path}") as site:
+        site.app.set_current()
+        revoked, kept = (
+            canvas(site.record.si("first"), site.record.si(name).set(countdown=delay)).delay()
+            for name, delay in [("revoked", 86_400), ("kept", 0)]
+        )
+        revoked.revoke()
+        site.start_worker("--concurrency", "1")
+        wait_until(lambda: kept.ready() and site.jobs(label=f"task_id={revoked.id}"))
+        assert not site.jobs(label=f"task_id={revoked.id}", state="scheduled")
+        wait_until(lambda: revoked.state == "REVOKED")
+        assert sorted(site.names()) == ["first", "first", "kept"]
+        assert not site.jobs(queue="celery.revoked", finished=False)
 
 
 # The solo pool handles the command only after the retry.

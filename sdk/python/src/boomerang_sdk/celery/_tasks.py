@@ -3,6 +3,9 @@
 A task that raises fails its job. But if it was acknowledged early, its job has already succeeded,
 so the worker creates a second one, a *failure record*. That has the message and the error, and the
 worker that claims it fails it without running the task.
+
+A later task of a canvas has no job to cancel yet. Revoking it stores a *tombstone*, a cancelled job
+whose queue's `keep` and `keep_bytes` bound it. The worker that sends the task looks for that.
 """
 
 from __future__ import annotations
@@ -12,7 +15,7 @@ import sys
 import traceback
 import weakref
 from collections import OrderedDict
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -30,10 +33,10 @@ from kombu.serialization import prepare_accept_content
 from .. import _output
 from .._client import Boomerang
 from .._retries import log
-from ..errors import BoomerangError, NotFound, TooLate
+from ..errors import BoomerangError, LimitReached, NotFound, TooLate, Unauthorized
 from ..models import Job, NewJob
 from ._claims import COMPLETE, RELEASE, Claimer, HeldJob, dead_letter
-from ._messages import from_payload, shorten, to_payload
+from ._messages import digest, from_payload, shorten, to_payload
 
 if TYPE_CHECKING:
     from ._transport import Channel
@@ -41,7 +44,10 @@ if TYPE_CHECKING:
 DRIVER_TYPE = "boomerang"
 FAILURE_FIELD = "failure"
 """Makes a payload a failure record."""
+REVOKED_FIELD = "revoked"
+"""Makes the worker that gets a payload discard its task."""
 
+_TOMBSTONE_QUEUE = "celery.revoked"
 _RETRIED_MAX = 1_000
 # The IDs of the tasks that this worker has retried most recently.
 _retried: OrderedDict[str, None] = OrderedDict()
@@ -199,18 +205,49 @@ def was_retried(client: Boomerang, job: Job) -> bool:
     return False
 
 
-def cancel_jobs(channel: Channel, task_ids: Sequence[str]) -> None:
-    """Makes revoking durable. Workers would forget the tasks when they restart.
+def revoke(channel: Channel, task_ids: Sequence[str]) -> None:
+    """Makes revoking durable. Workers would forget the tasks when they restart."""
+    client: Boomerang = channel.connection.publisher
+    for task_id in [task_id for task_id in task_ids if not _cancel_jobs(channel, task_id)]:
+        try:
+            # The delay and the expiry end a tombstone whose cancellation is lost.
+            tombstone = client.create_job(
+                "", queue=_TOMBSTONE_QUEUE, key=digest(str(task_id)), delay="1h", expires_after="1s"
+            )
+            client.cancel_job(tombstone.id)
+        except (LimitReached, Unauthorized) as error:
+            log.warning("only running workers know of revoked task=%s error=%s", task_id, error)
+        # The task may have been sent meanwhile.
+        _cancel_jobs(channel, task_id)
+
+
+def has_tombstone(client: Boomerang, headers: Mapping[str, Any]) -> bool:
+    """Looks only for a task that another one sends, because that takes a request."""
+    if not headers.get("parent_id") or headers.get("retries"):
+        return False
+    task_id = str(headers.get("id"))
+    try:
+        return any(client.list_jobs({"queue": _TOMBSTONE_QUEUE, "key": digest(task_id)}))
+    except BoomerangError as error:
+        # An error would end the canvas.
+        log.warning("cannot check whether task is revoked task=%s error=%s", task_id, error)
+        return False
+
+
+def _cancel_jobs(channel: Channel, task_id: str) -> bool:
+    """Returns false if the task has no job, not even a finished one.
 
     A job that a worker holds is cancelled once it is released, or its lease expires.
     """
     client: Boomerang = channel.connection.publisher
-    for task_id in task_ids:
-        for listed in client.list_jobs({"label": f"task_id={shorten(task_id)}", "finished": False}):
+    jobs = list(client.list_jobs({"label": f"task_id={shorten(task_id)}"}))
+    for listed in jobs:
+        if listed.state not in ("succeeded", "failed", "cancelled"):
             with suppress(NotFound, TooLate):
                 raw = _message_of(client.get_job(listed.id), task_id)
                 if raw and not client.cancel_job(listed.id).in_flight:
                     _announce_revoked(channel.Message(raw, channel=channel))
+    return bool(jobs)
 
 
 def cancel_revoked_retries(channel: Channel) -> None:
@@ -221,7 +258,7 @@ def cancel_revoked_retries(channel: Channel) -> None:
     for task_id in list(_retried):
         if task_id in worker_state.revoked and channel.connection:
             try:
-                cancel_jobs(channel, [task_id])
+                _cancel_jobs(channel, task_id)
                 _retried.pop(task_id, None)
             except Exception as error:
                 log.warning("retry of revoked task not cancelled task=%s error=%s", task_id, error)

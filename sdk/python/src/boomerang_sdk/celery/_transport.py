@@ -16,6 +16,7 @@ from typing import Any
 
 from amqp import RecoverableConnectionError
 from celery._state import get_current_worker_task
+from celery.worker import state as worker_state
 from kombu import serialization
 from kombu.exceptions import KombuError
 from kombu.transport import base, virtual
@@ -138,7 +139,7 @@ class Channel(virtual.Channel):
         ]
         self._send_to(exchange, message, addresses)
         if command.get("method") in ("revoke", "terminate") and not wanted:
-            _tasks.cancel_jobs(self, maybe_list(command["arguments"].get("task_id")) or ())
+            _tasks.revoke(self, maybe_list(command["arguments"].get("task_id")) or ())
 
     def _command(self, message: Any) -> Any:
         with suppress(KombuError):
@@ -175,6 +176,9 @@ class Channel(virtual.Channel):
                 labels={"task_id": shorten(headers.get("id"))},
                 due=future_eta(headers),
             )
+            if _tasks.has_tombstone(self.connection.publisher, headers):
+                message = {**message, _tasks.REVOKED_FIELD: True}
+                job["due"] = None
         self.connection.publisher.create_job(
             to_payload({**message, "properties": properties}), **job
         )
@@ -340,6 +344,8 @@ class Channel(virtual.Channel):
                 held.set_failure(dead_letter(**failure))
                 held.settle(COMPLETE)
                 return None
+            if raw.pop(_tasks.REVOKED_FIELD, False):
+                worker_state.revoked.add(raw["headers"]["id"])
             raw["properties"]["delivery_tag"] = delivery_tag
             raw["properties"]["delivery_info"]["redelivered"] = job.claim > 1
             message = self.Message(raw, channel=self)
