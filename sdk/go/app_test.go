@@ -637,6 +637,26 @@ func TestCallAllSplitsLargeRequestsAndKeepsPartialResults(t *testing.T) {
 		[]int{0, 50_001, 50_023})
 }
 
+func TestCallAllMatchesItemsUnderRandomCodec(t *testing.T) {
+	app, opts := newApp(t, Config{})
+	app.Codec = &storeCodec{}
+	child := Define(app, "echo", echo[int], opts)
+	parent := Define(app, "parent", func(ctx context.Context, _ any) ([]int, error) {
+		payloads := []int{3, 1, 2}
+		if LeaseFromContext(ctx).Job().Claim == 1 {
+			payloads = []int{1, 2, 3}
+		}
+		// The name has the greatest length that is allowed.
+		return CallAll(ctx, child, payloads, &CallOptions{Step: strings.Repeat("é", 64)})
+	}, opts)
+	startApp(t, app, WorkerConfig{})
+	job := must(parent.Enqueue(t.Context(), nil, nil))
+	equal(t, must(job.Result(t.Context())), []int{3, 1, 2})
+	for step, err := range app.Client.ListJobSteps(t.Context(), job.ID, nil) {
+		isReference(t, must(step, err).Result)
+	}
+}
+
 func TestMiddlewareSeesEveryJobAndNoSuspensionError(t *testing.T) {
 	app, opts := newApp(t, Config{})
 	events := make(chan string, 100)

@@ -116,10 +116,16 @@ type stepState struct {
 
 // openStep is a step that is absent or pending.
 type openStep struct {
-	index   int // Position among the steps of one call of resolve.
+	index   int // Position among the steps of one call of resolve, or noIndex.
 	request NewJobStep
 	err     error // What the function of a run has returned.
 }
+
+// noIndex marks an openStep whose stored state is not needed.
+const noIndex = -1
+
+// recordFunc stores the open steps of one call of resolve, after the given ones.
+type recordFunc func(before ...*openStep) error
 
 // loadSteps indexes the steps that came with the lease, or reads them if some are missing.
 func (l *Lease) loadSteps(steps []JobStep) error {
@@ -158,7 +164,7 @@ func resolveOne(
 	name string,
 	fill func(*openStep) error,
 ) (*JobStep, error) {
-	steps, err := resolve(ctx, kind, name, 1, func(open []*openStep, record func() error) error {
+	steps, err := resolve(ctx, kind, name, 1, func(open []*openStep, record recordFunc) error {
 		if err := fill(open[0]); err != nil {
 			return err
 		}
@@ -177,7 +183,7 @@ func resolve(
 	kind JobStepKind,
 	name string,
 	count int,
-	start func(open []*openStep, record func() error) error,
+	start func(open []*openStep, record recordFunc) error,
 ) (_ []*JobStep, err error) {
 	l := LeaseFromContext(ctx)
 	if l == nil {
@@ -376,14 +382,14 @@ func (l *Lease) runOpen(
 	ctx context.Context,
 	steps []*JobStep,
 	open []*openStep,
-	start func([]*openStep, func() error) error,
+	start func([]*openStep, recordFunc) error,
 ) error {
 	l.stopIfDue()
 	if err := cmp.Or(context.Cause(l.handlerCtx), ctx.Err()); err != nil {
 		return err
 	}
-	record := func() error {
-		err := l.steps.interrupt(l.record(open, steps))
+	record := func(before ...*openStep) error {
+		err := l.steps.interrupt(l.record(slices.Concat(before, open), steps))
 		l.steps.mu.Lock()
 		defer l.steps.mu.Unlock()
 		l.steps.progressed = l.steps.progressed || err == nil && open[0].request.Error == ""
@@ -550,10 +556,10 @@ func (l *Lease) reopenFailures(err error) {
 	var open []*openStep
 	for _, step := range steps {
 		request := NewJobStep{Kind: step.Kind, Name: step.Name, Occurrence: step.Occurrence}
-		open = append(open, &openStep{request: request})
+		open = append(open, &openStep{index: noIndex, request: request})
 	}
 	if len(open) > 0 {
-		if err := l.record(open, make([]*JobStep, 1)); err != nil {
+		if err := l.record(open, nil); err != nil {
 			l.warn("job request failed", "request", "steps", "error", err)
 		}
 	}
@@ -594,10 +600,12 @@ func (l *Lease) begin(key stepName, count int) (steps []*JobStep, open []*openSt
 			fmt.Errorf("two steps named %q run at once: give each its own name", key.name),
 		)
 		return nil, nil, s.interruption
-	case s.uses == nil:
-		s.uses = map[stepName]int{}
+	case s.inFlight == nil:
 		s.inFlight = map[stepName]bool{}
 		s.idle = make(signal, 1)
+	}
+	if s.uses == nil {
+		s.uses = map[stepName]int{}
 	}
 	if s.hasSeenFailure {
 		s.unhandledFailures, s.hasSeenFailure = nil, false
@@ -732,7 +740,7 @@ func (l *Lease) suspension() error {
 
 // record stores the open steps, and puts their stored states into steps.
 func (l *Lease) record(open []*openStep, steps []*JobStep) error {
-	name := open[0].request.Name
+	name := open[len(open)-1].request.Name
 	for len(open) > 0 {
 		r := &stepRequest{
 			JobID: l.jobID,
@@ -767,7 +775,9 @@ func (l *Lease) record(open []*openStep, steps []*JobStep) error {
 			l.stopOnRequest(response.TimedOut)
 		}
 		for i, step := range response.Steps {
-			steps[open[i].index] = step
+			if open[i].index != noIndex {
+				steps[open[i].index] = step
+			}
 		}
 		open = open[len(r.Steps):]
 	}

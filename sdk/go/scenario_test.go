@@ -665,6 +665,7 @@ type stepAction struct {
 	Steps                                            []string
 	Call                                             []stepAction
 	CallAll                                          [][]stepAction `json:"call_all"`
+	AtFirst                                          [][]stepAction `json:"at_first"`
 	Outlast                                          string
 	OverdueMS                                        time.Duration `json:"overdue_ms"`
 	Catch, Permanent, Fails                          bool
@@ -743,6 +744,8 @@ func (s *scenario) runStep(ctx context.Context, action stepAction) (any, error) 
 			return "caught", nil
 		}
 		return result, err
+	case action.AtFirst != nil && LeaseFromContext(ctx).Job().Claim == 1:
+		return CallAll(ctx, s.steps, action.AtFirst, inParentQueue)
 	case action.CallAll != nil:
 		return CallAll(ctx, s.steps, action.CallAll, inParentQueue)
 	case action.Snooze != "":

@@ -9,6 +9,7 @@ import (
 	"fmt"
 	"reflect"
 	"strings"
+	"sync"
 	"time"
 )
 
@@ -189,35 +190,69 @@ func Call[In, Out any](
 	payload In,
 	opts *CallOptions,
 ) (Out, error) {
-	results, err := CallAll(ctx, child, []In{payload}, opts)
+	results, err := call(ctx, child, []In{payload}, opts, false)
 	return results[0], err
 }
 
 // CallAll is like [Call], but starts one child per payload and waits for all of them. It always
 // returns one result per payload. The error joins those of the children that did not succeed.
+//
+// A later attempt may reorder the payloads, but fails the job if it adds or removes one.
 func CallAll[In, Out any](
 	ctx context.Context,
 	child *Definition[In, Out],
 	payloads []In,
 	opts *CallOptions,
 ) ([]Out, error) {
+	return call(ctx, child, payloads, opts, true)
+}
+
+// call implements CallAll, and without isList Call, whose only payload needs no matching.
+func call[In, Out any](
+	ctx context.Context,
+	child *Definition[In, Out],
+	payloads []In,
+	opts *CallOptions,
+	isList bool,
+) ([]Out, error) {
 	opts = cmp.Or(opts, &CallOptions{})
 	results := make([]Out, len(payloads))
 	name := cmp.Or(opts.Step, child.name)
 	l := LeaseFromContext(ctx)
-	if l != nil && opts.Step == "" {
+	if l == nil {
+		return results, errNoJob
+	}
+	if opts.Step == "" {
 		l.steps.rejectStaleCall(name)
+	}
+	// The index of each payload's step.
+	indexes := []int{0}
+	var summary []*openStep
+	match := func() error { return nil }
+	if isList {
+		list := newCallList(l, child.app.Codec, name, payloads)
+		match = sync.OnceValue(func() (err error) {
+			indexes, summary, err = list.match(ctx)
+			return err
+		})
 	}
 	steps, err := resolve(
 		ctx,
 		JobStepKindCall,
 		name,
 		len(payloads),
-		func(open []*openStep, record func() error) (err error) {
+		func(open []*openStep, record recordFunc) (err error) {
+			if err := match(); err != nil {
+				return err
+			}
+			inStepOrder := make([]In, len(payloads))
+			for i, index := range indexes {
+				inStepOrder[index] = payloads[i]
+			}
 			jobs := make([]NewJob, len(open))
 			for i := range open {
 				job := &jobs[i]
-				if *job, err = child.newJob(payloads[open[i].index]); err != nil {
+				if *job, err = child.newJob(inStepOrder[open[i].index]); err != nil {
 					return Permanent(err)
 				}
 				job.Key = ""
@@ -236,16 +271,19 @@ func CallAll[In, Out any](
 				for i := range open {
 					open[i].request.Job = &encoded[i]
 				}
-				return record()
+				return record(summary...)
 			})
 		},
 	)
+	if err == nil {
+		err = match()
+	}
 	if err != nil {
 		return results, err
 	}
 	errs := make([]error, len(steps))
-	for i, step := range steps {
-		results[i], errs[i] = stepResult[Out](ctx, child.app.Codec, step)
+	for i, index := range indexes {
+		results[i], errs[i] = stepResult[Out](ctx, child.app.Codec, steps[index])
 		if errs[i] != nil && !isPermanent(errs[i]) {
 			// The codec has failed, which ends the attempt.
 			return results, errs[i]

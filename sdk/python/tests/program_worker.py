@@ -96,12 +96,19 @@ class Attempt:
             return self.ctx.sleep(duration, name=action["sleep"])
         if "wait" in action:
             return self.ctx.wait(action["wait"], timeout=duration)
-        payloads = [{"run": self.run, "actions": child} for child in action["children"]]
+        payloads = self.reorder(
+            [{"run": self.run, "actions": child} for child in action["children"]]
+        )
         return self.ctx.call_all(job, payloads, name=action["call"], timeout=self.ctx.job.timeout)
+
+    def reorder(self, items: list[Any]) -> list[Any]:
+        return items if self.ctx.job.claim % 2 else items[::-1]
 
     def value(self, action: Action, outcome: Any) -> Any:
         if self.crashes:
             raise JobFailure("crashed", permanent=True)
+        if "call" in action:
+            return self.reorder(outcome)
         return outcome.payload if "wait" in action and outcome else outcome
 
     def caught(self, action: Action, error: Exception) -> str:

@@ -263,7 +263,8 @@ class ScenarioWorker:
         if "call" in action:
             return ctx.call(steps, action["call"], queue=ctx.job.queue)
         if "call_all" in action:
-            return ctx.call_all(steps, action["call_all"], queue=ctx.job.queue)
+            field = "at_first" if "at_first" in action and ctx.job.claim == 1 else "call_all"
+            return ctx.call_all(steps, action[field], queue=ctx.job.queue)
         if "snooze" in action:
             ctx.snooze(action["snooze"])
         raise JobFailure(action["fail"], permanent=action.get("permanent", False))

@@ -399,6 +399,29 @@ def test_middleware_wraps_children_in_order(dev: DevNode, queue: str) -> None:
         assert job.get().payload == {"b": {"a": 20}}
 
 
+def test_call_all_matches_items_under_a_random_codec(dev: DevNode, queue: str) -> None:
+    class Salted:
+        def encode(self, value: Any) -> Any:
+            return [str(uuid.uuid4()), value]
+
+        def decode(self, value: Any) -> Any:
+            return value[1]
+
+    app = App(codec=Salted())
+
+    @app.job(queue=queue)
+    def echo(ctx: Context, text: str) -> str:
+        return text
+
+    @app.job(queue=queue)
+    def parent(ctx: Context, _: None) -> list[str]:
+        # The name has the greatest length that is allowed.
+        return ctx.call_all(echo, "abc" if ctx.job.claim == 1 else "cab", name="é" * 64)
+
+    with dev.serve(app):
+        assert parent.enqueue(None).result() == ["c", "a", "b"]
+
+
 def test_schedule_is_stored_at_start(dev: DevNode, queue: str) -> None:
     app = App()
     invoices: list[Invoice] = []

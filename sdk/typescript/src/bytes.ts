@@ -62,7 +62,7 @@ export function randomKey(): string {
   return slotWindow.prefix + key;
 }
 
-function sortFields(json: string): string {
+export function sortFields(json: string): string {
   return JSON.stringify(JSON.parse(json), (_, value) =>
     value && typeof value === "object" && !Array.isArray(value)
       ? Object.fromEntries(Object.entries(value).sort(([a], [b]) => (a < b ? -1 : 1)))

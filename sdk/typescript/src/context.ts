@@ -13,6 +13,7 @@
 // Concurrent calls settle in the order in which their outcomes were first seen, so that a replay
 // takes the path of the first attempt.
 import { utf8Length } from "./bytes.js";
+import { type ListSummary, matchItems, summarize, summaryName } from "./call-list.js";
 import { type Codec, CodecError, applyCodec, applyCodecToAll } from "./codec.js";
 import {
   CHILD_OPTIONS,
@@ -113,7 +114,10 @@ export interface JobContext extends Omit<Lease, "sleep"> {
     payload: NoInfer<Payload>,
     options?: CallStepOptions,
   ): Promise<Result>;
-  /** Starts a child for each payload, and waits for all of them, even if one fails. */
+  /**
+   * Starts a child for each payload, and waits for all of them, even if one fails. A later attempt
+   * may reorder the payloads, but fails the job if it adds or removes one.
+   */
   callAll<Payload, Result>(
     job: JobDefinition<Payload, any, any, Result>,
     payloads: Iterable<NoInfer<Payload>>,
@@ -251,7 +255,11 @@ class StepNumbering {
   }
 
   hasReached({ kind, name, occurrence }: StepId): boolean {
-    return occurrence <= (this.#uses.get(`${kind} ${name}`)?.count ?? 0);
+    return occurrence <= this.countOf(kind, name);
+  }
+
+  countOf(kind: StepId["kind"], name: string): number {
+    return this.#uses.get(`${kind} ${name}`)?.count ?? 0;
   }
 }
 
@@ -470,13 +478,13 @@ export class Attempt implements JobContext {
     });
 
   readonly call: JobContext["call"] = (job, payload, options = {}) =>
-    this.#callAll(job, [payload], options, (results) => valuesOf(results)[0]!);
+    this.#callAll(job, [payload], options, false, (results) => valuesOf(results)[0]!);
 
   readonly callAll: JobContext["callAll"] = (job, payloads, options = {}) =>
-    this.#callAll(job, payloads, options, valuesOf);
+    this.#callAll(job, payloads, options, true, valuesOf);
 
   readonly callAllSettled: JobContext["callAllSettled"] = (job, payloads, options = {}) =>
-    this.#callAll(job, payloads, options, (results) => results);
+    this.#callAll(job, payloads, options, true, (results) => results);
 
   readonly defer: JobContext["defer"] = (cleanUp) => {
     // A branch that is late may have acquired something after the attempt ended.
@@ -923,33 +931,55 @@ export class Attempt implements JobContext {
     return this.#outcome(id);
   }
 
+  /** `isList` is false for `call`, whose only payload needs no matching. */
   #callAll<T>(
     definition: JobDefinition,
-    payloads: Iterable<unknown>,
+    items: Iterable<unknown>,
     options: CallStepOptions,
+    isList: boolean,
     read: (results: PromiseSettledResult<any>[]) => T,
   ): Promise<T> {
     return this.#startCall(async (failures) => {
       const { name = definition.name, ...settings } = checkOptions(options, CHILD_OPTIONS, "name");
-      const calls = [...payloads].map((payload) => ({ id: this.#nextId("call", name), payload }));
-      if (options.name === undefined) for (const { id } of calls) this.#rejectStaleCall(id);
-      const open = calls.filter(({ id }) => !this.#outcome(id));
-      const unstarted = open.filter(({ id }) => !this.#isStarted(id));
+      const payloads = [...items];
+      const first = this.#numbering.countOf("call", name) + 1;
+      const ids = payloads.map(() => this.#nextId("call", name));
+      if (options.name === undefined) for (const id of ids) this.#rejectStaleCall(id);
+      const summaryId = isList && this.#nextId("run", summaryName(name));
+      // The summary is not an outcome that the handler sees.
+      if (summaryId) this.#idsOfNewestCall.pop();
+      const open = ids.filter((id) => !this.#outcome(id));
+      const unstarted = open.filter((id) => !this.#isStarted(id));
+      const current = summaryId && summarize(first, payloads);
+      const match = () => (current ? this.#matchItems(name, ids, summaryId, current) : ids);
+      /** The step of each payload. */
+      let matched: StepId[] | undefined;
+      const summarySteps: string[] = [];
       const record = async (children: NewJob[]) => {
         const jobs = new Map(
-          unstarted.map(({ id }, index) => [id, toWire({ queue: "default", ...children[index] })]),
+          unstarted.map((id, index) => [id, toWire({ queue: "default", ...children[index] })]),
         );
-        for (const request of splitBySize(
-          open.map(({ id }) => JSON.stringify({ ...id, stays_pending: true, job: jobs.get(id) })),
-        )) {
+        for (const request of splitBySize([
+          ...summarySteps,
+          ...open.map((id) => JSON.stringify({ ...id, stays_pending: true, job: jobs.get(id) })),
+        ])) {
           this.check();
-          await this.#record(open[0]!.id, request);
+          await this.#record(open[0]!, request);
         }
       };
       if (unstarted.length) {
+        const isNewList =
+          summaryId && ![summaryId, ...ids].some((id) => this.#stored.has(keyOf(id)));
+        // New payloads are encoded without an `await`, after which the handler may change them.
+        matched = isList && !isNewList ? await match() : ids;
+        const payloadOf = new Map(matched.map((id, index) => [id, payloads[index]]));
         const jobs = await Promise.all(
-          unstarted.map(({ payload }) => newJob(definition, payload, settings, permanentFailure)),
+          unstarted.map((id) => newJob(definition, payloadOf.get(id), settings, permanentFailure)),
         );
+        if (isNewList) {
+          const result = await applyCodec(this.#codec, "encode", current);
+          summarySteps.push(JSON.stringify({ ...summaryId, result }));
+        }
         await this.#submit(
           jobs.map(
             ({ key: _key, onConflict: _onConflict, deadLetters: _deadLetters, ...child }) => child,
@@ -957,15 +987,16 @@ export class Attempt implements JobContext {
           record,
         );
       } else if (open.length) await record([]);
-      if (calls.some(({ id }) => !this.#outcome(id))) return PENDING;
-      const steps = calls.map(({ id }) => this.#outcome(id)!);
+      if (ids.some((id) => !this.#outcome(id))) return PENDING;
+      matched ??= await match();
+      const steps = matched.map((id) => this.#outcome(id)!);
       const results = await applyCodecToAll(
         this.#codec,
         "decode",
         steps.map(({ result }) => result),
       );
       const resultOf = async (
-        { id }: { id: StepId },
+        id: StepId,
         index: number,
       ): Promise<PromiseSettledResult<unknown>> => {
         const step = steps[index]!;
@@ -977,8 +1008,27 @@ export class Attempt implements JobContext {
         failures.push(id);
         return { status: "rejected", reason: new ChildFailed(step) };
       };
-      return read(await Promise.all(calls.map(resultOf)));
+      return read(await Promise.all(matched.map(resultOf)));
     });
+  }
+
+  /** Returns the step of each item of a list, or fails the job. `ids` are its calls in order. */
+  async #matchItems(
+    name: string,
+    ids: StepId[],
+    summaryId: StepId,
+    current: ListSummary,
+  ): Promise<StepId[]> {
+    const stored = await applyCodec(this.#codec, "decode", this.#outcome(summaryId)?.result);
+    const calls = ids.map((id) => this.#stored.get(keyOf(id)));
+    const reject = (change: string) =>
+      (this.#fatalError ??= permanentFailure(
+        `call "${name}": the list has changed since an earlier attempt: ${change}; ` +
+          "restore it and retry the job, and in new code build the list in a step",
+      )) as Error;
+    return matchItems(stored as ListSummary | undefined, current, calls, reject).map(
+      (index) => ids[index]!,
+    );
   }
 
   /** Records encoded steps in one request. Errors name the step `id`. */

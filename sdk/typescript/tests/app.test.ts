@@ -623,9 +623,21 @@ test("callAll splits a large request", async (t) => {
   });
   const measure = defineJob<string, number>("measure", { queue, key: () => "ignored" });
   app.job(measure, (_, text) => text.length);
-  // A request has at most 500,000 bytes, so nine of these children fit into one.
+  // A request has at most 500,000 bytes, so the list's summary and nine children fit into one.
   const job = await run(({ callAll }) => callAll(measure, Array(12).fill("x".repeat(50_000))));
-  assert.deepEqual([await job.result(), sizes.slice(0, 2)], [Array(12).fill(50_000), [9, 3]]);
+  assert.deepEqual([await job.result(), sizes.slice(0, 2)], [Array(12).fill(50_000), [10, 3]]);
+});
+
+test("callAll matches its items under a random codec", async (t) => {
+  const codec = { encode: (value: any) => [Math.random(), value], decode: (pair: any) => pair[1] };
+  const { app, queue, run } = setUp(t, { codec });
+  const echo = defineJob<string, string>("echo", { queue });
+  app.job(echo, (_, text) => text);
+  // The name has the greatest length that is allowed.
+  const job = await run(({ callAll, job }) =>
+    callAll(echo, job.claim === 1 ? "abc" : "cab", { name: "é".repeat(64) }),
+  );
+  assert.deepEqual(await job.result(), ["c", "a", "b"]);
 });
 
 test("no step starts after the job is cancelled", async (t) => {

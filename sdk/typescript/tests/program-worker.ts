@@ -79,10 +79,9 @@ class Attempt {
       )?.payload;
     if (action.call) {
       const payloads = action.children.map((actions: any[]) => ({ run: this.number, actions }));
-      return context.callAll(program, payloads, {
-        name: action.call,
-        timeout: context.job.timeout,
-      });
+      const reorder = (items: any[]) => (context.job.claim % 2 ? items : items.reverse());
+      const options = { name: action.call, timeout: context.job.timeout };
+      return reorder(await context.callAll(program, reorder(payloads), options));
     }
     this.#hasPaused = true;
     return sleep(action.pause);

@@ -147,7 +147,10 @@ export class ScenarioWorker {
     if (action.number) return step(action.number, () => 1, { result: z.int() });
     if (action.sleep) return sleep(action.sleep);
     if (action.wait) return wait(action.wait, { timeout: action.timeout });
-    if (action.call_all) return callAll(stepsJob, action.call_all, { queue: job.queue });
+    if (action.call_all) {
+      const payloads = (job.claim === 1 && action.at_first) || action.call_all;
+      return callAll(stepsJob, payloads, { queue: job.queue });
+    }
     if (action.snooze) snooze(action.snooze);
     if (action.fail) throw new JobFailure(action.fail, { permanent: action.permanent });
     try {

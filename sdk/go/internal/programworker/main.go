@@ -8,6 +8,7 @@ import (
 	"log"
 	"os"
 	"os/signal"
+	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -133,9 +134,17 @@ func (a *attempt) perform(ctx context.Context, action action) (any, error) {
 		for _, child := range action.Children {
 			payloads = append(payloads, payload{a.number, child})
 		}
-		job := boomerang.JobOptions{Timeout: boomerang.LeaseFromContext(ctx).Job().Timeout}
-		return boomerang.CallAll(ctx, program, payloads,
+		parent := boomerang.LeaseFromContext(ctx).Job()
+		if parent.Claim%2 == 0 {
+			slices.Reverse(payloads)
+		}
+		job := boomerang.JobOptions{Timeout: parent.Timeout}
+		results, err := boomerang.CallAll(ctx, program, payloads,
 			&boomerang.CallOptions{Step: action.Call, Job: job})
+		if parent.Claim%2 == 0 {
+			slices.Reverse(results)
+		}
+		return results, err
 	}
 	time.Sleep(time.Duration(action.Pause) * time.Millisecond)
 	return nil, nil

@@ -27,6 +27,7 @@ from typing import (
     TYPE_CHECKING,
     Any,
     Literal,
+    NamedTuple,
     NoReturn,
     ParamSpec,
     TypeVar,
@@ -35,7 +36,7 @@ from typing import (
     overload,
 )
 
-from . import _output, _requests, _values
+from . import _call_list, _output, _requests, _values
 from ._bridge import AsyncBridge, chain
 from ._concurrency import AsyncBackground, AsyncMonitor, AsyncRuntime, AsyncTurns, log_later
 from ._framework import (
@@ -75,7 +76,6 @@ R = TypeVar("R")
 _Step = dict[str, Any]
 
 _REQUEST_BYTES_MAX = 500_000
-_NAME_BYTES_MAX = 128
 # How long a concurrent branch waits for the next step of another.
 _BRANCH_QUIET_SECONDS = 0.05
 # On a test node, how long a slow branch has to reach its stored steps.
@@ -92,6 +92,18 @@ _CONTROL_CHARACTER = re.compile(r"[\x00-\x1f\x7f-\x9f]")
 
 def _identity(step: _Step) -> tuple[str, str, int]:
     return step["kind"], step["name"], step["occurrence"]
+
+
+class _Calls(NamedTuple):
+    """The steps of one `call` or `call_all`."""
+
+    name: str
+    first: int
+    """The occurrence of the first step."""
+    steps: list[_Step]
+    payloads: list[Any]
+    summary: _Step | None
+    """For `call_all`, the step that stores a summary of the list."""
 
 
 class AsyncSteps:
@@ -300,7 +312,7 @@ class AsyncContext(AsyncSteps):
         """
         return self._call(
             job,
-            self._number_calls(job, name, [payload], options),
+            self._number_calls(job, name, [payload], options, is_list=False),
             options,
             lambda results: _all_succeeded(results)[0],
         )
@@ -313,7 +325,10 @@ class AsyncContext(AsyncSteps):
         name: str | None = None,
         **options: Unpack[CallOptions],
     ) -> Coroutine[Any, Any, list[R]]:
-        """Like `call`, for children that run concurrently. Waits for all, even if one fails."""
+        """Like `call`, for children that run concurrently. Waits for all, even if one fails.
+
+        A later attempt may reorder the payloads, but fails the job if it adds or removes one.
+        """
         return self._call(
             job,
             self._number_calls(job, name, list(payloads), options),
@@ -525,33 +540,39 @@ class AsyncContext(AsyncSteps):
     async def _call(
         self,
         job: JobDefinition[Any, Any],
-        calls: list[tuple[_Step, Any]],
+        calls: _Calls,
         options: CallOptions,
         read: Callable[[list[Any]], R],
     ) -> R:
-        self._unawaited.difference_update(_identity(step) for step, _ in calls)
-        if unfinished := [step for step, _ in calls if self._is_unfinished(step)]:
-            new = [
-                (step, payload)
-                for step, payload in calls
-                if self._is_unfinished(step) and not self._is_started(step)
-            ]
+        steps = calls.steps
+        self._unawaited.difference_update(map(_identity, steps))
+        # The index of each payload's step.
+        indexes: list[int] = []
+        if unfinished := [step for step in steps if self._is_unfinished(step)]:
+            new: list[tuple[_Step, Any]] = []
+            summary: list[_Step] = []
 
             async def record(children: list[NewJob]) -> None:
                 jobs = {
                     step["occurrence"]: {"job": _requests.to_wire(child)}
                     for (step, _), child in zip(new, children)
                 }
-                for batch in _requests.split(
-                    [
-                        {**step, **_STAYS_PENDING, **jobs.get(step["occurrence"], {})}
-                        for step in unfinished
-                    ],
-                    _REQUEST_BYTES_MAX,
-                ):
+                requests = [
+                    {**step, **_STAYS_PENDING, **jobs.get(step["occurrence"], {})}
+                    for step in unfinished
+                ]
+                for batch in _requests.split(summary + requests, _REQUEST_BYTES_MAX):
                     await self._record(batch)
 
             with self._active_step(unfinished[0]):
+                if not all(map(self._is_started, unfinished)):
+                    indexes, summary = await self._match_items(job, calls)
+                    payloads = dict(zip(indexes, calls.payloads))
+                    new = [
+                        (step, payloads[index])
+                        for index, step in enumerate(steps)
+                        if self._is_unfinished(step) and not self._is_started(step)
+                    ]
                 new_job = partial(
                     job._new_job, options=options, omit=("key", "on_conflict", "dead_letters")
                 )
@@ -561,17 +582,48 @@ class AsyncContext(AsyncSteps):
                     submit_async(self._app, children, record, encode) if children else record([])
                 )
 
-        outcomes = [self._stored[_identity(step)] for step, _ in calls]
+        outcomes = [self._stored[_identity(step)] for step in steps]
 
         async def results() -> list[Any]:
+            order = indexes or (await self._match_items(job, calls))[0]
             return [
                 ChildFailed(stored)
                 if stored["state"] == "failed"
                 else await self._result_of(stored, job._result)
-                for stored in outcomes
+                for stored in [outcomes[index] for index in order]
             ]
 
         return read(await self._in_turn(outcomes, results))
+
+    async def _match_items(
+        self, job: JobDefinition[Any, Any], calls: _Calls
+    ) -> tuple[list[int], list[_Step]]:
+        """Returns the index of each payload's step, and the step for a new list's summary."""
+        if calls.summary is None:
+            return [0], []
+        plain: list[Any] = [None] * len(calls.payloads)
+        for index, payload in enumerate(calls.payloads):
+            # A payload needs to be valid only when its child is started.
+            with suppress(Exception):
+                plain[index] = job._payload.encode(payload)
+        current = _call_list.summarize(calls.first, plain)
+        step = self._stored.get(_identity(calls.summary))
+        stored = await self._result_of(step, _values.converter(Any)) if step else None
+        try:
+            indexes = _call_list.match(
+                stored, current, [self._stored.get(_identity(call)) for call in calls.steps]
+            )
+        except _call_list.ListChanged as change:
+            message = (
+                f"call {calls.name!r}: the list has changed since an earlier attempt: {change}; "
+                "restore it and retry the job, and in new code build the list in a step"
+            )
+            self._end(JobFailure(message, permanent=True))
+        if step or not indexes:
+            return indexes, []
+        action = f"encode step {calls.summary['name']!r}"
+        result = await self._with_codec(action, encode_value_async, current)
+        return indexes, [{**calls.summary, "result": result}]
 
     def _number_calls(
         self,
@@ -579,14 +631,21 @@ class AsyncContext(AsyncSteps):
         name: str | None,
         payloads: list[Any],
         options: CallOptions,
-    ) -> list[tuple[_Step, Any]]:
+        is_list: bool = True,
+    ) -> _Calls:
         _requests.check_options(options, CallOptions)
-        steps = self._number("call", name or job.name, len(payloads))
+        step_name = name or job.name
+        steps = self._number("call", step_name, len(payloads))
         # Another branch may not depend on the recovered steps.
         if not name and self._recovered and AsyncRuntime.current_task() == self._handler_task:
             for step in steps:
                 self._reject_stale_call(step)
-        return list(zip(steps, payloads))
+        summary = None
+        if is_list:
+            (summary,) = self._number("run", _call_list.summary_name(step_name))
+            self._unawaited.discard(_identity(summary))
+        first = self._uses["call", step_name][0] - len(steps) + 1
+        return _Calls(step_name, first, steps, payloads, summary)
 
     def _reject_stale_call(self, call: _Step) -> None:
         """Fails the job if the stored call was the handler's reaction to a failure that is gone.
@@ -621,12 +680,12 @@ class AsyncContext(AsyncSteps):
         # The server would reject the name only after the function has had its effect.
         if (
             not isinstance(name, str)
-            or not 0 < len(name.encode()) <= _NAME_BYTES_MAX
+            or not 0 < len(name.encode()) <= _call_list.NAME_BYTES_MAX
             or _CONTROL_CHARACTER.search(name)
         ):
             self._end(
                 JobFailure(
-                    f"a step's name needs 1 to {_NAME_BYTES_MAX} bytes "
+                    f"a step's name needs 1 to {_call_list.NAME_BYTES_MAX} bytes "
                     f"and no control characters: {name!r}",
                     permanent=True,
                 )
@@ -832,7 +891,7 @@ class AsyncContext(AsyncSteps):
             self._lease._lose()
             self._end(Stopped("lease_lost"))
         except BoomerangError as error:
-            message = f"cannot store step {steps[0]['name']!r}: {error.detail}"
+            message = f"cannot store step {steps[-1]['name']!r}: {error.detail}"
             self._end(JobFailure(message, permanent=isinstance(error, InvalidRequest)))
         finally:
             self._turns.leave(ticket)
