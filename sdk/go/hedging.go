@@ -51,7 +51,8 @@ type claimState struct {
 	isRepeat bool // Set once a copy may have claimed jobs. Later copies only ask for those.
 	// Whether a copy has a claimBody. Only one may, because all copies share the link.
 	isReceiving  atomic.Bool
-	transferTime atomic.Int64 // From that copy's first byte to its latest, in nanoseconds.
+	transferTime atomic.Int64                     // From that copy's first byte to its latest, in nanoseconds.
+	onProgress   func(transferTime time.Duration) // Called for each part of it.
 }
 
 // claimBody restarts the timeout of a claim whenever a part of its response arrives. On a slow
@@ -66,7 +67,9 @@ type claimBody struct {
 func (b *claimBody) Read(buffer []byte) (int, error) {
 	b.timeout.Reset(b.call.attemptTimeout)
 	count, err := b.ReadCloser.Read(buffer)
-	b.call.claim.transferTime.Store(int64(time.Since(b.started)))
+	transferTime := time.Since(b.started)
+	b.call.claim.transferTime.Store(int64(transferTime))
+	b.call.claim.onProgress(transferTime)
 	return count, err
 }
 

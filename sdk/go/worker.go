@@ -280,6 +280,12 @@ func (w *Worker) stop(grace time.Duration, reason string) {
 	})
 }
 
+func (w *Worker) isGraceOver() bool {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	return !w.graceDeadline.IsZero() && time.Now().After(w.graceDeadline)
+}
+
 // update changes the worker's state under its lock, and wakes the goroutines that depend on it.
 func (w *Worker) update(change func()) {
 	w.mu.Lock()
@@ -474,13 +480,24 @@ type claimTiming struct {
 // request until the leases would have expired, because each lost lease costs its job an attempt.
 func (w *Worker) sendClaim(r request, response any) (timing claimTiming, err error) {
 	r.resend = jobClaim
+	ctx, abandon := context.WithCancelCause(w.ctx)
+	defer abandon(nil)
 	r.claim = &claimState{id: rand.Text()}
+	r.claim.onProgress = func(transferTime time.Duration) {
+		// A quick response is worth waiting for, so that its jobs are released.
+		if transferTime > claimTransferTarget && w.isGraceOver() {
+			abandon(errors.New("a claim was still arriving at shutdown; its leases will expire"))
+		}
+	}
 	due := time.Now().Add(r.wait)
 	var rejectedBy []*node
 	for failures := 1; ; failures++ {
 		timing.sent = time.Now()
-		err = w.client.do(w.ctx, r, response)
+		err = w.client.do(ctx, r, response)
 		timing.transfer = time.Duration(r.claim.transferTime.Load())
+		if err != nil && ctx.Err() != nil && w.ctx.Err() == nil {
+			return timing, context.Cause(ctx)
+		}
 		if err == nil || !r.claim.isRepeat ||
 			(!isTransient(err) && w.client.nodes.isConfirmed(err, &rejectedBy)) {
 			return timing, err

@@ -377,3 +377,37 @@ func TestSlowClaimArrivesAndShrinksLaterClaims(t *testing.T) {
 		t.Fatal("the worker still asks for a job for every slot")
 	}
 }
+
+// endDetector is an empty reader that records whether it was read.
+type endDetector struct{ atomic.Bool }
+
+func (d *endDetector) Read([]byte) (int, error) {
+	d.Store(true)
+	return 0, io.EOF
+}
+
+func TestStoppingWorkerAbandonsSlowClaim(t *testing.T) {
+	t.Parallel()
+	// It would arrive in 9 s, which is before the worker stops waiting for its reports.
+	text := strings.Repeat(" ", 450_000) + "{}"
+	var end endDetector
+	responding := make(signal, 1)
+	slowLink := func(r *http.Request, send func() (*http.Response, error)) (*http.Response, error) {
+		if path.Base(r.URL.Path) != "poll" {
+			return send()
+		}
+		responding.notify()
+		slow := slowBody{io.NopCloser(io.MultiReader(strings.NewReader(text), &end)), r.Context()}
+		return &http.Response{StatusCode: http.StatusOK, Body: slow}, nil
+	}
+	client := newClient(t, Config{HTTPClient: intercept(slowLink)})
+	worker := must(NewWorker(client, WorkerConfig{Handlers: map[string]Handler{"": doNothing}}))
+	go func() {
+		<-responding
+		worker.Stop(0)
+	}()
+	check(worker.Run(t.Context()))
+	if end.Load() {
+		t.Fatal("the worker has waited for the whole response")
+	}
+}

@@ -422,6 +422,25 @@ def test_slow_claim_arrives_and_shrinks_later_claims(harness: Harness, node: str
     assert max(slots) < len(leases)
 
 
+def test_stopping_worker_abandons_slow_claim(harness: Harness) -> None:
+    is_responding = threading.Event()
+
+    def reply(request: Request) -> Reply:
+        padding = ""
+        if request.path.endswith("/poll"):
+            is_responding.set()
+            padding = "x" * 5_000_000
+        return 200, json.dumps({"terminate": False, "leases": [], "padding": padding}).encode()
+
+    server = harness.serve(reply)
+    server.is_slow = True
+    worker = harness.worker(harness.client(server.url))
+    running = harness.start(worker.run)
+    assert is_responding.wait(TIMEOUT)
+    worker.stop("0s")
+    running.result(TIMEOUT)
+
+
 @pytest.mark.parametrize("addresses", [1, 2])
 def test_only_a_confirmed_rejection_ends_a_worker(harness: Harness, addresses: int) -> None:
     rejection = problem("unauthorized", 1)

@@ -3,7 +3,7 @@
 //
 // A hedge costs a token from the client's `HedgeBudget`, except for a call's first one that leaves
 // a silent node. A node is silent if a hedge has overtaken it, and it has answered nothing else.
-import { BoomerangError, isNodeDown, isRetryable } from "./errors.js";
+import { BoomerangError, MaybeDone, isNodeDown, isRetryable } from "./errors.js";
 import { type Node, type NodeList } from "./nodes.js";
 import { platform } from "./platform.js";
 import type { Claim, RequestOptions } from "./requests.js";
@@ -149,6 +149,11 @@ export class HedgedCall<T> {
     // Only one copy continues, because all copies share the link.
     if (this.#inFlight.find((other) => other.isResponding) !== attempt) return undefined;
     claim.transferMs = now - attempt.respondedAt;
+    if (claim.isAbandoned()) {
+      const problem = "a claim was still arriving at shutdown; its leases will expire";
+      // The transport is still reading this part.
+      this.#schedule(0, () => this.#fail(new MaybeDone(problem)));
+    }
     return this.retries.attemptTimeout;
   }
 

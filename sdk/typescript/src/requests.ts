@@ -47,6 +47,8 @@ export interface Claim {
   isRepeat: boolean;
   /** Milliseconds from the response's first byte to its latest. */
   transferMs: number;
+  /** Called for each part of the response. If true, the call fails. */
+  isAbandoned(): boolean;
 }
 
 export interface RequestOptions {

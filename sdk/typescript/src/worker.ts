@@ -442,7 +442,12 @@ export class Worker {
     hasClaim = true,
   ): Promise<{ response: T; sentAt: number }> {
     const { client, heartbeatInterval } = this.#context;
-    const claim = hasClaim ? { id: randomKey(), isRepeat: false, transferMs: 0 } : undefined;
+    // A quick response is worth waiting for, so that its jobs are released.
+    const isAbandoned = (): boolean =>
+      claim!.transferMs > CLAIM_TRANSFER_TARGET_MS && performance.now() > this.#graceDeadline;
+    const claim = hasClaim
+      ? { id: randomKey(), isRepeat: false, transferMs: 0, isAbandoned }
+      : undefined;
     request.claim = claim;
     const dueAt = performance.now() + (request.wait ?? 0);
     const rejectedBy: Node[] = [];
@@ -458,7 +463,7 @@ export class Worker {
         const limit = this.#stopping
           ? REPEAT_CLAIM_WHILE_STOPPING_MS
           : Math.max(REPEAT_CLAIM_MS, 3 * heartbeatInterval);
-        if (!claim?.isRepeat || performance.now() > dueAt + limit) throw error;
+        if (!claim?.isRepeat || isAbandoned() || performance.now() > dueAt + limit) throw error;
         if (!isRetryable(error) && client[NODES].isConfirmed(error as Error, rejectedBy))
           throw error;
         if (failures === 1) this.#warn(error);

@@ -405,4 +405,20 @@ for (const [name, transport] of Object.entries({ sockets: {}, fetch: { fetch } }
     await eventually(() => slots.length >= 3);
     assert(Math.max(...slots) < leases.length, `polls for ${slots} jobs`);
   });
+
+  test(`a stopping worker abandons a slow claim (${name})`, async (t) => {
+    let polls = 0;
+    let hasEnded = false;
+    const server = await listen(async (request, response) => {
+      if (!request.url!.endsWith("/poll")) return void response.end("{}");
+      for (polls += 1; !response.destroyed; await sleep(20)) response.write(" ");
+    });
+    t.after(server.stop);
+    const client = new Boomerang({ url: server.url, ...ADMIN, ...transport });
+    const worker = new Worker(client, { "": () => {} }, { logger: () => {} });
+    void worker.run().then(() => (hasEnded = true));
+    await eventually(() => polls);
+    worker.stop("0s");
+    await eventually(() => hasEnded);
+  });
 }

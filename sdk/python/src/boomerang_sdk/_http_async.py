@@ -22,7 +22,7 @@ from ._hedging_async import AsyncRace, AsyncRaces
 from ._protocol import Response, Route, parse_head, parse_length
 from ._retries import LONG_POLL_SECONDS_MIN, Attempts
 from ._sockets import AsyncSocket
-from .errors import MaybeDone, Unreachable
+from .errors import BoomerangError, MaybeDone, Unreachable
 
 Traffic = Literal["calls", "heartbeats", "polls"]
 """Each kind has its own connection limit, so none can delay another. `polls` has no limit."""
@@ -293,6 +293,10 @@ class AsyncExchange:
             claim.receiver = self
             claim.transfer_seconds = now - self._responded_at
             self.deadline = now + self._attempts.attempt_timeout
+            if claim.is_abandoned():
+                raise BoomerangError(
+                    "a claim was still arriving at shutdown; its leases will expire"
+                )
         return self.deadline
 
     def cancel(self) -> None:

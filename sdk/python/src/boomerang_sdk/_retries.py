@@ -8,7 +8,7 @@ import random
 import re
 import secrets
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from datetime import timedelta
 
 from ._leaders import LeaderTable, LeaderTables
@@ -62,6 +62,8 @@ class Claim:
         """The copy whose timeout restarts. Only one does, because all copies share the link."""
         self.transfer_seconds = 0.0
         """From the first byte of that copy's response to its latest."""
+        self.is_abandoned: Callable[[], bool] = lambda: False
+        """Called for each part of that response. If true, the call fails at once."""
 
 
 def hedge_cost(request_bytes: int) -> int:

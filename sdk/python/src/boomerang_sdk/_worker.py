@@ -275,7 +275,8 @@ class Worker:
                 )
                 if isinstance(error, BoomerangError) and not is_fatal:
                     delay = backoff(failures, error.retry_after)
-                    log.warning("worker %s: %s; retrying in %.1f s", self.id, error.detail, delay)
+                    retry = "" if should_stop() else f"; retrying in {delay:.1f} s"
+                    log.warning("worker %s: %s%s", self.id, error.detail, retry)
                 else:
                     self._lifecycle.error = self._lifecycle.error or error
                     self.stop()
@@ -771,6 +772,11 @@ class _WorkerApi:
         """
         lifecycle = self._lifecycle
         claim = Claim()
+        # A quick response is worth waiting for, so that its jobs are released.
+        claim.is_abandoned = lambda: (
+            claim.transfer_seconds > _CLAIM_TRANSFER_TARGET
+            and monotonic() > lifecycle.grace_deadline
+        )
         due_at = monotonic() + wait
         rejected_by: list[str] = []
         failures = 0
@@ -793,7 +799,8 @@ class _WorkerApi:
                 limit = (
                     _REPEAT_CLAIM_WHILE_STOPPING if lifecycle.stopping else self._repeat_claim_for
                 )
-                if not claim.is_repeat or lifecycle.ended or monotonic() > due_at + limit:
+                is_over = lifecycle.ended or claim.is_abandoned() or monotonic() > due_at + limit
+                if not claim.is_repeat or is_over:
                     raise
                 if not isinstance(error, RETRYABLE) and self._client._nodes.is_confirmed(
                     error, rejected_by
