@@ -14,7 +14,6 @@ import time
 import uuid
 from collections import Counter
 from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, closing, contextmanager, suppress
 from contextvars import ContextVar
 from datetime import timedelta
@@ -617,41 +616,6 @@ def test_cancelled_blocking_step_keeps_its_result(dev: DevNode, serve: Serve, qu
     with serve(app):
         assert work.enqueue(None).result(timeout="1m") == "receipt"
     assert events == ["charged", "cancelled"]
-
-
-@pytest.mark.parametrize("fallback", ["step", "branch", "error"])
-@pytest.mark.parametrize("is_nested", [False, True])
-def test_suspended_thread_does_not_look_failed(
-    dev: DevNode, queue: str, fallback: str, is_nested: bool
-) -> None:
-    app = App()
-    effects: list[str] = []
-
-    @app.job(queue=queue, retry={"attempts": 1})
-    def work(ctx: Context, _: None) -> None:
-        def fall_back() -> None:
-            if fallback == "error":
-                raise RuntimeError("the branch has failed")
-            ctx.step("fallback", effects.append, "fallback")
-
-        def wait_or_fall_back() -> None:
-            with ThreadPoolExecutor(1) as pool:
-                waiting = pool.submit(ctx.wait, "approved")
-                # A callback must not end the pool's thread, which the next branch needs.
-                waiting.add_done_callback(lambda done: done.exception())
-                pool.submit(ctx.step, "request", effects.append, "request")
-                if waiting.exception():
-                    pool.submit(fall_back).result() if fallback == "branch" else fall_back()
-
-        with ThreadPoolExecutor(1) as outer:
-            outer.submit(wait_or_fall_back).result() if is_nested else wait_or_fall_back()
-
-    with dev.serve(app):
-        job = work.enqueue(None)
-        wait_until(lambda: job.get().state in ("waiting", "failed") and effects)
-        job.signal("approved")
-        job.result(timeout="1m")
-    assert effects == ["request"]
 
 
 def test_step_whose_class_is_not_imported_is_retried(

@@ -21,7 +21,7 @@ from . import _values
 from ._bridge import AsyncBridge, Middleware, adapt, is_async
 from ._client import Boomerang
 from ._client_async import AsyncBoomerang
-from ._concurrency import AsyncRuntime, Runtime, raise_from_futures
+from ._concurrency import AsyncRuntime, Runtime
 from ._context import Context
 from ._context_async import AsyncContext
 from ._framework import (
@@ -34,7 +34,6 @@ from ._framework import (
 )
 from ._lease import Lease
 from ._lease_async import AsyncLease
-from ._output import Suspended
 from ._producer import HandleCalls, JobCalls
 from ._producer_async import AsyncHandleCalls, AsyncJobCalls
 from ._requests import check_options
@@ -274,7 +273,6 @@ class App:
         if not jobs:
             raise ValueError("the app has no handlers: import the modules that define them first")
         logging.root.addHandler(JOB_LOG_HANDLER)
-        raise_from_futures(Suspended)
         return {job.name: partial(job._run, for_async) for job in jobs}
 
     def _queues(self) -> list[str]:

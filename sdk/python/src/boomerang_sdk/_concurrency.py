@@ -17,15 +17,12 @@ import itertools
 import math
 import os
 import queue
-import sys
 import threading
 import time
 from collections import deque
 from collections.abc import Callable, Coroutine
-from concurrent.futures import Future
 from contextlib import nullcontext, suppress
-from functools import cache, partial, wraps
-from traceback import walk_stack
+from functools import partial
 from typing import Any
 
 _IDLE_THREAD_SECONDS = 10.0
@@ -78,31 +75,6 @@ async def wait_until(future: asyncio.Future[Any], deadline: float) -> Any:
         return await future
     finally:
         timer.cancel()
-
-
-@cache
-def raise_from_futures(kind: type[BaseException]) -> None:
-    """Makes `Future.exception` raise this kind of exception, as `result` does, and not return it.
-
-    A thread pool reports a suspension like a failure, and has no hook for its futures.
-    """
-    original = Future.exception
-
-    @wraps(original)
-    def exception(self: Future[Any], timeout: float | None = None) -> BaseException | None:
-        error = original(self, timeout)
-        if isinstance(error, kind) and not _is_standard_caller(sys._getframe(1)):
-            raise error
-        return error
-
-    Future.exception = exception  # type: ignore[method-assign]
-
-
-def _is_standard_caller(frame: Any) -> bool:
-    """True in `wait` and asyncio, and in a done callback, whose error would end a pool's thread."""
-    if frame.f_globals.get("__name__", "").startswith(("concurrent.futures", "asyncio.")):
-        return True
-    return any(outer.f_code.co_name == "_invoke_callbacks" for outer, _ in walk_stack(frame))
 
 
 class Runtime:
