@@ -184,7 +184,7 @@ func newWorker(client *Client, config WorkerConfig, handlers map[string]Handler)
 		wakeRun:          make(signal, 1),
 		ready:            make(chan struct{}),
 		leases:           map[*Lease]struct{}{},
-		slotsInFlightMax: config.Concurrency + config.Prefetch,
+		slotsInFlightMax: 1,
 		free: capacity{
 			config.Concurrency,
 			config.Capacity.CPUMillis,
@@ -587,7 +587,8 @@ func (w *Worker) startJobs(claim *wireWorkerPoll, claimed []wireLease, timing cl
 }
 
 // adaptToLink limits the claims in flight to the jobs that the link can deliver within
-// claimTransferTarget. The caller holds w.mu.
+// claimTransferTarget. The limit starts at one job, and doubles with each full and quick response.
+// The caller holds w.mu.
 func (w *Worker) adaptToLink(jobs int, transfer time.Duration) {
 	if jobs > 0 && transfer > claimTransferTarget {
 		w.slotsInFlightMax = max(1, int(time.Duration(jobs)*claimTransferTarget/transfer))

@@ -9,7 +9,6 @@ import (
 	"net/http"
 	"path"
 	"runtime"
-	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -325,6 +324,18 @@ func TestStoppingWorkerStartsNoPrefetchedJob(t *testing.T) {
 	equal(t, got, []int64{1, count, count, 0})
 }
 
+func TestClaimsStartWithOneJobAndDouble(t *testing.T) {
+	config := WorkerConfig{Handlers: map[string]Handler{"": doNothing}, Concurrency: 10}
+	worker := must(NewWorker(newClient(t, Config{}), config))
+	worker.registered = true
+	for _, want := range []int{1, 2, 4, 8, 10} {
+		claim := worker.reserve(nil)
+		equal(t, claim.Slots, want)
+		worker.startJobs(claim, nil, claimTiming{})
+		worker.adaptToLink(claim.Slots, time.Millisecond)
+	}
+}
+
 // slowBody delivers at most 50 kB per second.
 type slowBody struct {
 	io.ReadCloser
@@ -340,7 +351,7 @@ func (b slowBody) Read(buffer []byte) (int, error) {
 
 func TestSlowClaimArrivesAndShrinksLaterClaims(t *testing.T) {
 	t.Parallel()
-	const concurrency = 4
+	const concurrency = 2
 	var polls, slots atomic.Int32
 	slowLink := func(r *http.Request, send func() (*http.Response, error)) (*http.Response, error) {
 		response, err := send()
@@ -349,12 +360,15 @@ func TestSlowClaimArrivesAndShrinksLaterClaims(t *testing.T) {
 			check(json.NewDecoder(must(r.GetBody())).Decode(&poll))
 			slots.Store(poll.Slots)
 			polls.Add(1)
+		}
+		if err == nil {
 			response.Body = slowBody{response.Body, r.Context()}
 		}
 		return response, err
 	}
 	client := newClient(t, Config{AttemptTimeout: time.Second, HTTPClient: intercept(slowLink)})
-	jobs := slices.Repeat([]NewJob{{Payload: strings.Repeat("x", 25_000)}}, concurrency)
+	// The first job arrives quickly, which lifts the limit.
+	jobs := []NewJob{{}, {Payload: strings.Repeat("x", 60_000)}}
 	ids, _ := startWorker(t, client, WorkerConfig{Concurrency: concurrency}, doNothing, jobs...)
 	await := func(condition func() bool) {
 		for deadline := time.Now().Add(testTimeout); !condition(); {

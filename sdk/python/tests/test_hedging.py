@@ -392,7 +392,10 @@ def test_slow_claim_arrives_and_shrinks_later_claims(harness: Harness, node: str
     leases = [
         {"token": "1.1", "valid_for_ms": 3_600_000, "job": {**job, "id": id}} for id in "abcd"
     ]
-    poll_ids: list[str | None] = []
+    # The first poll quickly gets small jobs, which lifts the limit. The second gets large ones.
+    small = [{**leases[0], "job": {**job, "id": id, "payload": ""}} for id in "efgh"]
+    responses: dict[str | None, list[Any]] = {}
+    unsent = [leases, small]
     reports: list[object] = []
     slots: list[int] = []
 
@@ -401,10 +404,10 @@ def test_slow_claim_arrives_and_shrinks_later_claims(harness: Harness, node: str
         reports.extend(body.get("reports", []))
         claimed = []
         if request.path.endswith("/poll"):
-            poll_ids.append(request.claim[0])
-            if poll_ids[-1] == poll_ids[0]:
-                claimed = leases
-            elif len(reports) >= len(leases):
+            if request.claim[0] not in responses:
+                responses[request.claim[0]] = unsent.pop() if unsent else []
+            claimed = responses[request.claim[0]]
+            if len(reports) >= len(small + leases):
                 slots.append(body["slots"])
         results = [{"state": "succeeded"} for _ in body.get("reports", [])]
         return 200, json.dumps({"terminate": False, "leases": claimed, "results": results}).encode()

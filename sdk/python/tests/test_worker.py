@@ -125,10 +125,16 @@ def test_reports_claim_replacements_within_concurrency(harness: Harness) -> None
     assert len(harness.threads) < 20, "handler threads must be reused"
 
 
+def test_claims_start_with_one_job_and_grow(harness: Harness) -> None:
+    harness.work([0.1] * 16, concurrency=8)
+    slots = [body["slots"] for body in harness.bodies("workers/poll")]
+    assert slots[0] == 1 and max(slots) > 1
+
+
 def test_report_does_not_claim_slots_of_a_waiting_poll(harness: Harness) -> None:
-    harness.work([0.3], concurrency=4, poll_wait="1s")
-    assert harness.bodies("workers/poll")[1]["slots"] == 3
-    # The report claims all four only if it happens to be sent between two polls.
+    harness.work([0.3], concurrency=2, poll_wait="1s")
+    assert harness.bodies("workers/poll")[1]["slots"] == 1
+    # The report claims both only if it happens to be sent between two polls.
     assert (
         harness.bodies("workers/report")[0]["claim"]["slots"] == 1
         or len(harness.bodies("workers/poll")) > 2

@@ -171,7 +171,8 @@ export class Worker {
   #reservedSlots = 0;
   /** How many jobs the polls and report requests in flight ask for. */
   #slotsInFlight = 0;
-  #slotsInFlightMax = Infinity;
+  /** The link's speed is unknown at first, so claims start small. See `#adaptToLink`. */
+  #slotsInFlightMax = 1;
   #started = false;
   #registered = false;
   #stopping = false;

@@ -125,10 +125,20 @@ test("an overloaded worker offers no resources until it recovers", async (t) => 
   assert.equal(entries.filter(({ message }) => message.startsWith("machine")).length, 2);
 });
 
+test("claims start with one job, and double while they arrive quickly", async (t) => {
+  const { server } = startWorker(t, { concurrency: 10 });
+  let claimed = 0;
+  for (const slots of [1, 2, 4, 3]) {
+    const poll = await server.next();
+    assert.equal(poll.body.slots, slots);
+    poll.respond({ leases: Array.from({ length: slots }, () => leaseOn(String(claimed++))) });
+  }
+});
+
 test("the slots of an outstanding poll are reserved", async (t) => {
   const { server, finish, grant } = startWorker(t, { concurrency: 5 });
-  await grant(leaseOn("a"));
-  assert.equal((await server.next()).body.slots, 4);
+  await grant(leaseOn("a"), leaseOn("b"), leaseOn("c"));
+  assert.equal((await server.next()).body.slots, 2);
   finish("a");
   assert.equal((await server.next()).body.claim.slots, 1);
 });
@@ -264,6 +274,7 @@ test("a busy worker runs each job once, within its concurrency", async (t) => {
   let activeMax = 0;
   const handler = async ({ payload }: Job) => {
     activeMax = Math.max(activeMax, ++active);
+    if (activeMax < 40) await eventually(() => activeMax >= 40);
     await (payload % 7 ? nextTurn() : new Promise((resolve) => setTimeout(resolve, payload % 20)));
     active--;
     return handled.push(payload);
@@ -374,17 +385,19 @@ for (const [name, transport] of Object.entries({ sockets: {}, fetch: { fetch } }
     const job = { payload: "x".repeat(25_000) };
     const leases = ["a", "b", "c", "d"].map((id) => leaseOn(id, job));
     const slots: number[] = [];
-    let firstPollId: unknown;
+    // The first poll quickly gets small jobs, which lifts the limit. The second gets large ones.
+    const small = ["e", "f", "g", "h"].map((id) => leaseOn(id));
+    const pollIds: unknown[] = [];
     let reported = 0;
     const server = await listen(async (request, response) => {
       const body = JSON.parse((await text(request).catch(() => "")) || "{}");
       const id = request.headers["boomerang-request-id"];
       const isPoll = request.url!.endsWith("/poll");
-      if (isPoll) firstPollId ??= id;
-      if (isPoll && reported >= leases.length) slots.push(body.slots);
+      if (isPoll && !pollIds.includes(id)) pollIds.push(id);
+      if (isPoll && reported >= small.length + leases.length) slots.push(body.slots);
       reported += body.reports?.length ?? 0;
       const reply = JSON.stringify({
-        leases: isPoll && id === firstPollId ? leases : [],
+        leases: [small, leases][pollIds.indexOf(id)] ?? [],
         results: body.reports?.map(() => ({})),
       });
       // At most 50 kB per second.

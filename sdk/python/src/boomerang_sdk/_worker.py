@@ -475,7 +475,8 @@ class _Slots:
         # Jobs whose reports are in flight, and so no longer occupy slots.
         self._reporting: set[Lease] = set()
         self._reserved = 0
-        self._reserved_max = math.inf
+        # The link's speed is unknown at first, so claims start small. See `adapt_to_link`.
+        self._reserved_max: float = 1
         self._resources = resources
         self._lifecycle = lifecycle
         self._leases_changed = lifecycle.new_monitor()
