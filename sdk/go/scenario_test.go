@@ -662,13 +662,13 @@ type stepAction struct {
 	Claim, Times                                     int
 	Step, Number, Sleep, Wait, Timeout, Snooze, Fail string
 	Returns                                          any
-	Steps                                            []string
+	Steps, Join                                      []string
 	Call                                             []stepAction
 	CallAll                                          [][]stepAction `json:"call_all"`
 	AtFirst                                          [][]stepAction `json:"at_first"`
 	Outlast                                          string
 	OverdueMS                                        time.Duration `json:"overdue_ms"`
-	Catch, Permanent, Fails                          bool
+	Catch, Permanent, Fails, Wraps                   bool
 }
 
 // runSteps is the handler of the typed job.
@@ -728,6 +728,26 @@ func (s *scenario) runStep(ctx context.Context, action stepAction) (any, error) 
 			names[i], err = Step(ctx, action.Steps[i], returning(action.Steps[i]))
 			return err
 		})
+	case action.Join != nil:
+		names := make([]string, len(action.Join))
+		errs := make([]error, len(names))
+		var branches sync.WaitGroup
+		for i, name := range action.Join {
+			branches.Go(func() {
+				names[i], errs[i] = Step(ctx, name, func(ctx context.Context) (string, error) {
+					if LeaseFromContext(ctx).Job().Claim == 1 {
+						return "", Permanent(errors.New("declined"))
+					}
+					return name, nil
+				})
+			})
+		}
+		branches.Wait()
+		err := errors.Join(errorOf(Step(ctx, "clean up", returning(1))), errors.Join(errs...))
+		if err != nil && action.Wraps {
+			err = fmt.Errorf("wrapped: %w", fmt.Errorf("wrapped: %w", err))
+		}
+		return names, err
 	case action.Number != "":
 		return Step(ctx, action.Number, returning(1))
 	case action.Sleep != "":

@@ -48,6 +48,23 @@ def one() -> int:
     return 1
 
 
+def fail_at_first(ctx: Any, name: str) -> str:
+    if ctx.job.claim == 1:
+        raise JobFailure("declined", permanent=True)
+    return name
+
+
+def joined(action: Action, outcomes: list[Any]) -> list[Any]:
+    errors = [outcome for outcome in outcomes if isinstance(outcome, Exception)]
+    if not errors:
+        return outcomes
+    error: Exception = ExceptionGroup("branches failed", errors)
+    for _ in range(2 if action.get("wraps") else 0):
+        error, cause = RuntimeError("wrapped"), error
+        error.__cause__ = cause
+    raise error
+
+
 def current_actions(job: Job, actions: list[Action]) -> list[Action]:
     return [action for action in actions if action.get("claim", job.claim) == job.claim]
 
@@ -199,6 +216,14 @@ class ScenarioWorker:
             if "overdue_ms" in action:
                 ctx.sleep(timedelta(milliseconds=-action["overdue_ms"]))
                 return ctx.wait("never", timeout=timedelta(milliseconds=-action["overdue_ms"]))
+            if "join" in action:
+                with ThreadPoolExecutor(len(action["join"])) as threads:
+                    futures = [
+                        threads.submit(ctx.step, name, fail_at_first, ctx, name)
+                        for name in action["join"]
+                    ]
+                ctx.step("clean up", one)
+                return joined(action, [future.exception() or future.result() for future in futures])
             if "steps" in action:
                 with ThreadPoolExecutor(len(action["steps"])) as threads:
                     return list(
@@ -230,6 +255,11 @@ class ScenarioWorker:
                 return await ctx.wait(
                     "never", timeout=timedelta(milliseconds=-action["overdue_ms"])
                 )
+            if "join" in action:
+                branches = [ctx.step(name, fail_at_first, ctx, name) for name in action["join"]]
+                outcomes = await asyncio.gather(*branches, return_exceptions=True)
+                await ctx.step("clean up", one)
+                return joined(action, outcomes)
             if "steps" in action:
                 return await asyncio.gather(
                     *(ctx.step(name, str, name) for name in action["steps"])

@@ -144,6 +144,17 @@ export interface JobContext extends Omit<Lease, "sleep"> {
 /** For each `StepFailed`, the steps that a retry of the job reopens if that error ends it. */
 const failedSteps = new WeakMap<Error, StepId[]>();
 
+/** Searches an error, its causes, and the members of each `AggregateError`. */
+function failedStepsIn(error: unknown): StepId[] {
+  // Iterating over a set also visits what is added meanwhile, and a cycle adds nothing.
+  const parts = new Set([error]);
+  for (const part of parts) {
+    if (part instanceof Error) parts.add(part.cause);
+    if (part instanceof AggregateError) for (const member of part.errors) parts.add(member);
+  }
+  return [...parts].flatMap((part) => failedSteps.get(part as Error) ?? []);
+}
+
 /** A step has failed for the last time. Unless it is caught, the job fails permanently. */
 export class StepFailed extends JobFailure {
   override readonly name: string = "StepFailed";
@@ -540,8 +551,6 @@ export class Attempt implements JobContext {
 
   /** The failures that the handler, which has thrown `error`, has not survived. */
   #stepsToReopen(error: unknown): StepId[] {
-    const thrown =
-      error instanceof Error && (failedSteps.get(error) ?? failedSteps.get(error.cause as Error));
     // A stored step that this attempt has not reached may be the fallback for any failure.
     const hasReplayedAll = () =>
       [...this.#stored.values()].every(
@@ -549,7 +558,7 @@ export class Attempt implements JobContext {
       );
     const hasFailed = this.#ending === "threw" && !this.stopped && !(error instanceof JobRelease);
     const others = hasFailed && hasReplayedAll() ? this.#unhandledFailures : [];
-    const ids = [...(thrown || []), ...others];
+    const ids = [...failedStepsIn(error), ...others];
     return [...new Map(ids.map((id) => [keyOf(id), id])).values()];
   }
 

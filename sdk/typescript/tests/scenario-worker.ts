@@ -144,6 +144,20 @@ export class ScenarioWorker {
     }
     if (action.steps)
       return Promise.all(action.steps.map((name: string) => step(name, () => name)));
+    if (action.join) {
+      const failAtFirst = (name: string) => {
+        if (job.claim === 1) throw new JobFailure("declined", { permanent: true });
+        return name;
+      };
+      const outcomes = await Promise.all(
+        action.join.map((name: string) => step(name, () => failAtFirst(name)).catch((e) => e)),
+      );
+      await step("clean up", () => 1);
+      const errors = outcomes.filter((outcome) => outcome instanceof Error);
+      if (!errors.length) return outcomes;
+      const wrap = (cause: Error) => new Error("wrapped", { cause });
+      throw action.wraps ? wrap(wrap(new AggregateError(errors))) : new AggregateError(errors);
+    }
     if (action.number) return step(action.number, () => 1, { result: z.int() });
     if (action.sleep) return sleep(action.sleep);
     if (action.wait) return wait(action.wait, { timeout: action.timeout });

@@ -234,6 +234,9 @@ class AsyncContext(AsyncSteps):
         # When a branch last left a step, or got `_suspension`.
         self._active_at = 0.0
         self._handler_task = AsyncRuntime.current_task()
+        # The exception groups that the handler or middleware has raised, by the ID of the error
+        # that stands for each.
+        self._groups: dict[int, BaseException] = {}
         # Once the handler has ended, any further error comes from its middleware.
         self._has_returned = False
         # Whether the attempt's outcome is final.
@@ -935,6 +938,8 @@ class AsyncContext(AsyncSteps):
             result = await handler()
         except BaseException as raised:
             error = first_error(raised)
+            if error is not raised:
+                self._groups[id(error)] = raised
         if self._active_steps:
             await self._state.until(lambda: not self._active_steps or self.stopped)
         # An async handler that has received `Suspended` as a value may fail because of that.
@@ -1104,10 +1109,24 @@ class AsyncContext(AsyncSteps):
             with self._state:
                 self._is_closed = True
 
+    def _failures_in(self, error: BaseException) -> Iterator[StepFailed]:
+        """Searches an error, its causes, and the members of its groups."""
+        unvisited: list[BaseException | None] = [error]
+        visited: set[int] = set()
+        while unvisited:
+            part = unvisited.pop()
+            if part is None or id(part) in visited:
+                continue
+            visited.add(id(part))
+            unvisited += [part.__cause__, self._groups.get(id(part))]
+            if isinstance(part, StepFailed):
+                yield part
+            elif isinstance(part, BaseExceptionGroup):
+                unvisited += part.exceptions
+
     def _steps_to_reopen(self, error: Exception) -> list[_Step]:
         """The failures that the handler, which has raised `error`, has not survived."""
-        cause = error if isinstance(error, StepFailed) else error.__cause__
-        failures = set(map(_identity, cause._steps if isinstance(cause, StepFailed) else []))
+        failures = {_identity(step) for part in self._failures_in(error) for step in part._steps}
         has_failed = not (self._suspended_at or self.stopped or isinstance(error, JobRelease))
         # A stored step that this attempt has not reached may be the fallback for any failure.
         if has_failed and all(kind == "wait" for kind, _, _ in self._unreached_steps()):
