@@ -53,6 +53,7 @@ fn creations() -> Batch {
             client: "bench".parse().unwrap(),
             policy: 0,
             due_ms,
+            is_delay: false,
             recurrence: None,
             tags: None,
             idempotency: None,

@@ -287,7 +287,7 @@ func TestRetryReopensFailureThatEscapedButNotHandledOne(t *testing.T) {
 			errorOf(Step(ctx, "audit", returning(1))))
 	})
 	contains(t, errorOf(job.Result(t.Context())), "second card")
-	must((<-clients).RetryJob(t.Context(), job.ID))
+	must((<-clients).RetryJob(t.Context(), job.ID, JobRetry{}))
 	must(job.Result(t.Context()))
 	equal(t, calls.Load(), 3)
 }
@@ -311,7 +311,7 @@ func TestRetryDoesNotReuseCallOfErrorPath(t *testing.T) {
 	job := must(order.Enqueue(t.Context(), nil, nil))
 	startApp(t, app, WorkerConfig{})
 	contains(t, errorOf(job.Result(t.Context())), "declined")
-	must(app.Client.RetryJob(t.Context(), job.ID))
+	must(app.Client.RetryJob(t.Context(), job.ID, JobRetry{}))
 	contains(t, errorOf(job.Result(t.Context())), "set CallOptions.Step")
 }
 
@@ -534,7 +534,7 @@ func TestOneRetryReopensAllConcurrentFailures(t *testing.T) {
 	})
 	contains(t, errorOf(job.Result(t.Context())), "down")
 	isUp.Store(true)
-	must(client.Load().RetryJob(t.Context(), job.ID))
+	must(client.Load().RetryJob(t.Context(), job.ID, JobRetry{}))
 	must(job.Result(t.Context()))
 }
 

@@ -558,8 +558,14 @@ func (c *Client) CancelJob(ctx context.Context, id string) (*JobCancelled, error
 //
 // A failed or cancelled job gets its full number of attempts again, and stops being a dead
 // letter. A retrying job skips its backoff. Fails with conflict in any other state.
-func (c *Client) RetryJob(ctx context.Context, id string) (*JobRetried, error) {
-	r := request{method: "POST", path: "/v1/jobs/%s/retry", args: []string{id}, resend: stateChange}
+func (c *Client) RetryJob(ctx context.Context, id string, params JobRetry) (*JobRetried, error) {
+	r := request{
+		method: "POST",
+		path:   "/v1/jobs/%s/retry",
+		args:   []string{id},
+		body:   params,
+		resend: stateChange,
+	}
 	return fetch[JobRetried](ctx, c, r)
 }
 

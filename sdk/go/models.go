@@ -822,6 +822,9 @@ type Job struct {
 	Claim int `json:"claim"`
 	// The number of jobs above this one: 0 without a parent, 1 for a child, and so on.
 	Depth int `json:"depth"`
+	// Whether a failure handler, or a step after a failure, may have undone steps that a retry
+	// would skip. A retry then needs force.
+	MayBeUndone bool `json:"may_be_undone"`
 	// Most recent progress reported by a heartbeat of any attempt.
 	Progress Value `json:"progress,omitzero"`
 	// Absent until a worker claims the job, and in a lease. Lists omit its result, stack and
@@ -955,6 +958,8 @@ type JobBulkRequest struct {
 	All bool `json:"all,omitzero"`
 	// Count the matching items without changing them. The count is reported in found.
 	DryRun bool `json:"dry_run,omitzero"`
+	// In a retry, include the jobs that have may_be_undone.
+	Force bool `json:"force,omitzero"`
 	// Return at once instead of waiting for the change to end. See [Client.GetBulkChange].
 	NoWait bool `json:"-"`
 }
@@ -1221,6 +1226,12 @@ func (v *JobOptions) UnmarshalJSON(data []byte) error {
 type JobRetried struct {
 	Due   time.Time `json:"due"`
 	State JobState  `json:"state"`
+}
+
+// Options for retrying a job.
+type JobRetry struct {
+	// Retries the job even if it has may_be_undone.
+	Force bool `json:"force,omitzero"`
 }
 
 // JobSignal is a signal for a job.

@@ -502,7 +502,7 @@ class Batch:
             run.is_retried = True
             # The retry reopens steps, which then end later.
             run.orders.clear()
-            self.node.call("POST", f"jobs/{run.job}/retry")
+            self.node.call("POST", f"jobs/{run.job}/retry", {"force": True})
             return False
         if job["state"] == "succeeded":
             run.outcome = job["last_attempt"].get("result")

@@ -286,7 +286,11 @@ fn headers(message: &Message) -> Result<HeaderMap, String> {
             return Err(format!("the header {name} is reserved for NATS; remove it"));
         }
         // NATS 2.9 would overlook the real ID if it came after this text, and the library does not
-        // keep the headers in order.
+        // keep the headers in order. Our own values, such as an error, are percent-encoded.
+        let value = match name.starts_with("x-boomerang-") {
+            true => value.replace("Nats-Msg-Id", "Nats%2DMsg-Id"),
+            false => value.clone(),
+        };
         if value.contains("Nats-Msg-Id") {
             return Err(format!("the header {name} must not contain \"Nats-Msg-Id\""));
         }
@@ -382,6 +386,8 @@ mod tests {
         let sent = headers(&message("s", "a", "b")).unwrap();
         assert_eq!(sent.get(NATS_MESSAGE_ID).unwrap().as_str(), "id");
         headers(&message("s", "a", "Nats-Msg-Id: other")).unwrap_err();
+        let own = headers(&message("s", "x-boomerang-dead-error", "no%20Nats-Msg-Id")).unwrap();
+        assert_eq!(own.get("x-boomerang-dead-error").unwrap().as_str(), "no%20Nats%2DMsg-Id");
         headers(&message("s", "NATS-Rollup", "all")).unwrap_err();
         headers(&message("s", "a", "b\r\nNats-Rollup: all")).unwrap_err();
         headers(&message(&"s".repeat(MAX_SUBJECT_BYTES + 1), "a", "b")).unwrap_err();

@@ -192,6 +192,7 @@ impl TaskTargets {
                 .or(origin.call.and_then(|call| call.author)),
             run: origin.step.map(|step| step.run),
             run_retries: origin.step.map_or(0, |step| step.retries),
+            is_run_forced: origin.step.is_some_and(|step| step.is_forced),
             waiter: None,
             scheduled_for_ms: scheduled_for_ms(origin, delivery),
             next_occurrence_ms: None,
@@ -280,8 +281,12 @@ impl TaskTargets {
                 false => (Action::Resume, Outcome::Started(run)),
             };
             let waiter = waiter.clone();
-            let request =
-                PlaceRunRequest { parent_retries: step.retries, waiter, ..request.clone() };
+            let request = PlaceRunRequest {
+                parent_retries: step.retries,
+                is_forced: step.is_forced,
+                waiter,
+                ..request.clone()
+            };
             if start::rejoin(&self.service.node, session, run, action, &request).boxed().await? {
                 return Ok(outcome);
             }
@@ -569,7 +574,7 @@ mod tests {
         let job_id = finish(&fixture, "mail", Outcome::Fail, true).await.job_id;
         assert_eq!(poll(&fixture, "mail").await, []);
         assert_eq!(wait_for_dead_letter(&fixture).await.attempts, 1);
-        let retry = proto::RetryJobRequest { job_id: job_id.clone() };
+        let retry = proto::RetryJobRequest { job_id: job_id.clone(), force: false };
         fixture.call(&fixture.client(), retry).await.unwrap();
         assert_eq!(work(&fixture, "mail", Outcome::Complete).await.job_id, job_id);
     }
@@ -641,7 +646,10 @@ mod tests {
         let task = fixture.wait_until("the next occurrence", advanced).await;
         assert_eq!((task.payload.len(), task.job.unwrap().input), (0, input));
         assert_eq!(fixture.dead_letters().await.len(), 1, "only the job is a dead letter");
-        fixture.call(&fixture.client(), proto::RetryJobRequest { job_id }).await.unwrap();
+        fixture
+            .call(&fixture.client(), proto::RetryJobRequest { job_id, force: false })
+            .await
+            .unwrap();
     }
 
     #[tokio::test(start_paused = true)]
@@ -912,6 +920,7 @@ mod tests {
             author: None,
             run: None,
             run_retries: 0,
+            is_run_forced: false,
             waiter: Some(Waiter { task, occurrence: 0, attempt: 1, dispatched_ms: 1 }),
             scheduled_for_ms: 0,
             next_occurrence_ms: None,

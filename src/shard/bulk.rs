@@ -104,6 +104,7 @@ mod tests {
 
     fn start() -> BulkUpdate {
         let spec = BulkSpec {
+            force: false,
             action: BulkAction::Cancel,
             resource: BulkResource::Tasks,
             filter: Default::default(),

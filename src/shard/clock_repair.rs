@@ -11,30 +11,28 @@ use boomerang_faults::Fault;
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
 use boomerang_schema::rows::schedules::{Reason, TimetableCursor};
-use boomerang_schema::rows::{CursorRow, TaskKind, TaskRow, WaitState};
+use boomerang_schema::rows::{CursorRow, TaskRow};
 
 use crate::interval::rewound_interval_due;
 use crate::recur::is_within_count;
 use crate::{Effect, Reply, RewindClock, Shard, ShardClock, timing_of};
 
 /// Whether a clock that ran ahead has moved a recurring task past due times that are still in the
-/// future, or [postponed](is_postponed) the task. A backfill has no such due times.
+/// future, or [postponed](postponed_delay) the task. A backfill has no such due times.
 pub fn is_ahead(id: ItemId, task: &TaskRow, cursor: &CursorRow, now_ms: InstantMs) -> bool {
     match timing_of(task, cursor) {
         Some(timing) => timing.is_ahead(now_ms) && task.parent_task().is_none(),
         None => {
-            is_postponed(id, task, cursor, now_ms)
+            postponed_delay(task, now_ms).is_some()
                 || rewound_interval_due(id, task, cursor, now_ms).is_some()
         }
     }
 }
 
-/// Whether this is an internal task that should start, cancel or report a job at once, but is not
-/// due because the clock was ahead when it was created.
-fn is_postponed(id: ItemId, task: &TaskRow, cursor: &CursorRow, now_ms: InstantMs) -> bool {
-    matches!(task.kind, TaskKind::Call(_) | TaskKind::CancelJob(_) | TaskKind::Notify(_))
-        && task.first_due_ms == id.created_at()
-        && (now_ms + 1..=cursor.due_ms).contains(&task.first_due_ms)
+/// The delay of a one-time task, if it counts from a time that is now in the future.
+fn postponed_delay(task: &TaskRow, now_ms: InstantMs) -> Option<u64> {
+    let is_postponed = !task.is_recurring() && task.delay_start_ms > now_ms;
+    task.first_due_ms.checked_sub(task.delay_start_ms).filter(|_| is_postponed)
 }
 
 /// A value of `in_flight_due_ms`, which replaces the due time in comparisons with the watermark.
@@ -46,16 +44,17 @@ impl Shard<'_, '_> {
     pub(crate) fn replan(&mut self, id: ItemId) -> Result<Reply, StoreError> {
         let Some((task, cursor)) = self.task_and_cursor(id)? else { return Ok(Reply::Stale) };
         let now_ms = self.meta.now_ms;
-        if is_postponed(id, &task, &cursor, now_ms) {
+        if let Some(delay_ms) = postponed_delay(&task, now_ms) {
+            let due_ms = now_ms + delay_ms;
+            let moved_task =
+                TaskRow { first_due_ms: due_ms, delay_start_ms: now_ms, ..task.clone() };
             let to = CursorRow {
-                due_ms: now_ms,
-                in_flight_due_ms: Some(ALWAYS_COVERED_MS),
-                wait: WaitState::recheck(),
-                expires_ms: task.expiry_from(now_ms),
+                due_ms: if cursor.is_paused() { cursor.due_ms } else { due_ms },
+                expires_ms: cursor.expires_ms.and(task.expiry_from(due_ms)),
                 ..cursor.clone()
             };
-            self.reschedule(id, &task, &cursor, &to);
-            self.emit_scheduled(id, &task, to.timer_ms());
+            self.replace(id, &task, &cursor, &moved_task, &to)?;
+            self.emit_scheduled(id, &moved_task, to.timer_ms());
             return Ok(Reply::Done);
         }
         // Do not reuse an occurrence number that a receiver may have seen. The receiver would

@@ -266,6 +266,8 @@ pub struct Create {
     /// Index into [`Batch::policies`].
     pub policy: u16,
     pub due_ms: InstantMs,
+    /// Whether `due_ms` counts from the entry's time.
+    pub is_delay: bool,
     pub recurrence: Option<Recurrence>,
     pub tags: Option<Tags>,
     pub idempotency: Option<Idempotency>,
@@ -388,6 +390,8 @@ pub struct Edit {
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Change {
     pub due_ms: Option<InstantMs>,
+    /// See [`Create::is_delay`].
+    pub is_delay: bool,
     pub payload: Option<Bytes>,
     pub callback: Option<Callback>,
     pub retry: Option<Retry>,

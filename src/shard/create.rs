@@ -130,6 +130,7 @@ impl Shard<'_, '_> {
             url_path,
             policy_bytes,
             first_due_ms: start_ms,
+            delay_start_ms: if create.is_delay { self.meta.now_ms } else { 0 },
             first_occurrence: 0,
             recurrence: create.recurrence,
             version,

@@ -220,7 +220,7 @@ impl Shard<'_, '_> {
         };
         if row.is_job && !is_retry {
             let job = self.rows.require(&Key::job(self.group, original_id))?;
-            return Ok(match self.retry_job(original_id, job, new_payload)? {
+            return Ok(match self.retry_job(original_id, job, new_payload, false)? {
                 rejected @ JobReply::Rejected(_) => Reply::Job(rejected),
                 _ => Reply::Replayed { id: original_id },
             });

@@ -28,7 +28,7 @@ impl Shard<'_, '_> {
         if let Some(attempt) = self.maybe_in_flight(dispatch_status, &cursor) {
             return Ok(Reply::too_late(id, &before, attempt));
         }
-        let Change { due_ms, payload, callback, retry, dead_letter, headers } = change;
+        let Change { due_ms, is_delay, payload, callback, retry, dead_letter, headers } = change;
         let stays_parked = cursor.is_parked() && due_ms.is_none() && callback.is_none();
         let mut task = before.clone();
         task.version += 1;
@@ -62,6 +62,7 @@ impl Shard<'_, '_> {
         if let Some(due_ms) = due_ms {
             // Move the current occurrence. Later occurrences are counted from its new due time.
             task.first_due_ms = due_ms.min(NEVER - 1);
+            task.delay_start_ms = if is_delay { self.meta.now_ms } else { 0 };
             task.first_occurrence = cursor.occurrence;
             if cursor.attempt == 1 {
                 new_cursor.expires_ms = task.expiry_from(task.first_due_ms);

@@ -51,11 +51,12 @@ pub(crate) struct NextOccurrence {
     pub has_ended: bool,
 }
 
-/// Returns a one-shot copy of `task` that is due at `due_ms`. The copy has no key.
+/// Returns a one-shot copy of `task` that is due at once, at `due_ms`. The copy has no key.
 pub(crate) fn one_shot_copy(task: &TaskRow, kind: TaskKind, due_ms: InstantMs) -> TaskRow {
     TaskRow {
         kind,
         first_due_ms: due_ms,
+        delay_start_ms: due_ms,
         first_occurrence: 0,
         recurrence: None,
         version: 1,

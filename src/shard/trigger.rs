@@ -46,6 +46,7 @@ impl Shard<'_, '_> {
         }
         let moved_task = TaskRow {
             first_due_ms: due_ms,
+            delay_start_ms: due_ms,
             first_occurrence: cursor.occurrence,
             version: task.version + 1,
             ..task.clone()

@@ -186,6 +186,7 @@ impl Shard<'_, '_> {
             policy_bytes: policy.bytes(),
             policy: self.add_policy(policy),
             first_due_ms: self.meta.now_ms,
+            delay_start_ms: self.meta.now_ms,
             first_occurrence: 0,
             recurrence: None,
             version: 1,
@@ -213,8 +214,11 @@ impl Shard<'_, '_> {
         if cursor.awaited_child() != Some(target) {
             self.link_target(id, &task, target)?;
         }
-        if notification.is_partly_undone {
-            self.record_partly_undone_child(&task, target)?;
+        match &task.kind {
+            TaskKind::Call(call) if notification.undone_job.is_some() => {
+                self.record_undone_child(call)?;
+            }
+            _ => self.record_undone_work(&task, &notification)?,
         }
         self.settle(Settle {
             id,

@@ -258,6 +258,11 @@ impl Work {
         }
     }
 
+    /// Whether this is a sleep until an absolute time, which a clock repair must not move.
+    pub fn is_sleep_until(&self) -> bool {
+        matches!(self.action, Action::SleepUntil(_))
+    }
+
     /// The signal that this step waits for, if any. No other step of the workflow waits for the
     /// same signal.
     pub fn signal(&self) -> Option<&str> {

@@ -226,7 +226,8 @@ export const t = {
     rejected: "Rejected",
     retried: (count: number, skipped: number, noun: string) =>
       `Retried ${plural(count, noun)}.${skipped ? ` ${number(skipped)} could not be retried.` : ""}`,
-    retrySkips: "This skips retries that are already due, and failed jobs that only their run or parent job can retry.",
+    retrySkips:
+      "This skips retries that are already due, jobs whose steps may be undone, and failed jobs that only their run or parent job can retry.",
     started: "The bulk change has started.",
     stop: "Stop",
     stopped: "Stopped. Changes already made are not reverted.",
@@ -345,6 +346,8 @@ export const t = {
     retention: "Keep finished jobs for",
     retried: "The job was requeued with its attempts reset.",
     retryQuestion: (name: string) => `Retry ${name} with its full number of attempts?`,
+    retryUndoneQuestion: (name: string) =>
+      `A retry skips the steps of ${name} that have succeeded, but a failure handler or later steps may have undone them. If they have, create a new job instead. Retry anyway?`,
     retrySelected: (count: number) => `Retry ${number(count)} selected`,
     running: "Running",
     runningPerKeyMax: "Max running jobs per key",

@@ -175,6 +175,7 @@ pub(super) async fn change_matching(
         filter: Some(filter),
         all: args.all,
         dry_run: args.dry_run,
+        force: args.force,
         ..Default::default()
     };
     let started = client.start_bulk_change(request).await?;

@@ -22,6 +22,12 @@ impl Due {
             Due::At(due_ms) => due_ms,
         }
     }
+
+    /// The time from which a delay counts, or 0 for an absolute time. A clock repair restarts the
+    /// delays that count from what is then the future.
+    pub fn delay_start(self, now_ms: InstantMs) -> InstantMs {
+        if let Due::In(_) = self { now_ms } else { 0 }
+    }
 }
 
 impl Default for Due {

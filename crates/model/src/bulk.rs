@@ -9,9 +9,10 @@ use serde::Deserialize;
 use crate::json::object;
 use crate::{DeadLetterFilter, JobFilter, RunFilter, TaskFilter, ToSchema};
 
-/// Declares the request for one kind of item. `$convert` turns its filter into a [`Filter`].
+/// Declares the request for one kind of item. `$convert` turns its filter into a [`Filter`]. Any
+/// further flags are copied into the message.
 macro_rules! bulk_request {
-    ($(#[$($doc:tt)*])* $name:ident, $filter:ident, $convert:expr) => {
+    ($(#[$($doc:tt)*])* $name:ident, $filter:ident, $convert:expr $(, $(#[$($flag_doc:tt)*])* $flag:ident)*) => {
         $(#[$($doc)*])*
         #[derive(Debug, Default, Deserialize, ToSchema)]
         #[serde(deny_unknown_fields)]
@@ -25,6 +26,11 @@ macro_rules! bulk_request {
             /// Count the matching items without changing them. The count is reported in `found`
             #[serde(default)]
             pub dry_run: bool,
+            $(
+                $(#[$($flag_doc)*])*
+                #[serde(default)]
+                pub $flag: bool,
+            )*
         }
 
         impl $name {
@@ -36,7 +42,8 @@ macro_rules! bulk_request {
                     filter: Some(convert(self.filter).map_err(|error| error.within("filter"))?),
                     all: self.all,
                     dry_run: self.dry_run,
-                    idempotency_key: String::new(),
+                    $($flag: self.$flag,)*
+                    ..Default::default()
                 })
             }
         }
@@ -50,7 +57,9 @@ bulk_request! {
 
 bulk_request! {
     /// Request to apply an action to all jobs that match a filter
-    JobBulkRequest, JobFilter, |filter| Ok(Filter::Jobs(filter.into_message()))
+    JobBulkRequest, JobFilter, |filter| Ok(Filter::Jobs(filter.into_message())),
+    /// In a retry, include the jobs that have `may_be_undone`
+    force
 }
 
 bulk_request! {

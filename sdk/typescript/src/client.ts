@@ -253,6 +253,11 @@ export interface BulkOptions extends CallOptions {
   wait?: boolean;
 }
 
+export interface RetryJobOptions {
+  /** Retries a job even if it has `mayBeUndone`. */
+  force?: boolean;
+}
+
 /** A new due time for a run. */
 export type Reschedule = { delay: Duration } | { due: Instant };
 
@@ -1023,11 +1028,10 @@ export class Boomerang {
    * Makes a job due now. A failed or cancelled job gets all its attempts again, and a `retrying`
    * job skips its backoff. Rejects with `Conflict` if the job is in any other state.
    */
-  async retryJob(id: string, options: JobCallOptions = {}): Promise<Retried> {
-    const { queue, signal } = checkCall(options, "queue");
-    return parseRetried(
-      await this.#send("POST", `${pathTo("jobs", id)}/retry`, { signal, query: { queue } }),
-    );
+  async retryJob(id: string, options: JobCallOptions & RetryJobOptions = {}): Promise<Retried> {
+    const { queue, force, signal } = checkCall(options, "queue", "force");
+    const request = { signal, body: { force }, query: { queue } };
+    return parseRetried(await this.#send("POST", `${pathTo("jobs", id)}/retry`, request));
   }
 
   /** Cancels the matching jobs. Check the result's `state` and counts. */
@@ -1036,8 +1040,12 @@ export class Boomerang {
   }
 
   /** Retries the matching jobs. Check the result's `state` and counts. */
-  async retryJobs(filter: JobFilter, options: BulkOptions = {}): Promise<BulkChange> {
-    return this.#bulk("/v1/jobs/retry", checkOptions(filter, known.JobFilter), options);
+  async retryJobs(
+    filter: JobFilter,
+    options: BulkOptions & RetryJobOptions = {},
+  ): Promise<BulkChange> {
+    const { force, ...bulk } = checkCall(options, "all", "dryRun", "wait", "force");
+    return this.#bulk("/v1/jobs/retry", checkOptions(filter, known.JobFilter), bulk, force);
   }
 
   /**
@@ -1409,11 +1417,16 @@ export class Boomerang {
     return this.#nodes;
   }
 
-  async #bulk(path: string, filter: object, options: BulkOptions): Promise<BulkChange> {
+  async #bulk(
+    path: string,
+    filter: object,
+    options: BulkOptions,
+    force?: boolean,
+  ): Promise<BulkChange> {
     const { all, dryRun, wait = true, signal } = checkCall(options, "all", "dryRun", "wait");
     const wire = filterToWire(filter);
     if (typeof wire["label"] === "string") wire["label"] = [wire["label"]];
-    const body = { filter: wire, all, dry_run: dryRun };
+    const body = { filter: wire, all, dry_run: dryRun, force };
     const headers = { "Idempotency-Key": randomKey() };
     let change = parseBulkChange(
       await this.#send("POST", path, { signal, body, headers, idempotent: true }),

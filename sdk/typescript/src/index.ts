@@ -21,6 +21,7 @@ export { Boomerang } from "./client.js";
 export type {
   BoomerangOptions,
   BulkOptions,
+  RetryJobOptions,
   CallOptions,
   EventOptions,
   JobCallOptions,

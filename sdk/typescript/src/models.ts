@@ -1803,6 +1803,11 @@ export interface Job {
   /** The number of jobs above this one: 0 without a `parent`, 1 for a child, and so on. */
   depth: number;
   /**
+   * Whether a failure handler, or a step after a failure, may have undone steps that a retry
+   * would skip. A retry then needs `force`.
+   */
+  mayBeUndone: boolean;
+  /**
    * Most recent progress reported by a heartbeat of any attempt. A string, bytes or any JSON
    * value.
    */

@@ -4152,6 +4152,11 @@ export interface components {
              * @description The number of jobs above this one: 0 without a `parent`, 1 for a child, and so on.
              */
             depth: number;
+            /**
+             * @description Whether a failure handler, or a step after a failure, may have undone steps that a retry
+             *     would skip. A retry then needs `force`.
+             */
+            may_be_undone: boolean;
             /** @description Most recent progress reported by a heartbeat of any attempt. */
             progress?: unknown;
             /** @description The progress in base64, if it is neither JSON nor text. */
@@ -4228,6 +4233,8 @@ export interface components {
             all?: boolean;
             /** @description Count the matching items without changing them. The count is reported in `found` */
             dry_run?: boolean;
+            /** @description In a retry, include the jobs that have `may_be_undone` */
+            force?: boolean;
         };
         /** @description Result of cancelling a job. */
         JobCancelled: {
@@ -4426,6 +4433,16 @@ export interface components {
         JobRetried: {
             due: components["schemas"]["Timestamp"];
             state: components["schemas"]["JobState"];
+        };
+        /**
+         * @description Options for retrying a job.
+         * @example {
+         *       "force": true
+         *     }
+         */
+        JobRetry: {
+            /** @description Retries the job even if it has `may_be_undone`. */
+            force?: boolean;
         };
         /**
          * @description A signal for a job.
@@ -12446,7 +12463,11 @@ export interface operations {
             };
             cookie?: never;
         };
-        requestBody?: never;
+        requestBody?: {
+            content: {
+                "application/json": components["schemas"]["JobRetry"];
+            };
+        };
         responses: {
             /** @description The job is due immediately */
             200: {

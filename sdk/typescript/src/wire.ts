@@ -350,6 +350,7 @@ export function parseJob(wire: Wire["Job"]): models.Job {
     failureOf: wire.failure_of == null ? undefined : parseFailedJob(wire.failure_of),
     claim: wire.claim,
     depth: wire.depth,
+    mayBeUndone: wire.may_be_undone,
     progress: binaryOr(wire.progress_base64, wire.progress),
     lastAttempt: wire.last_attempt == null ? undefined : parseJobAttempt(wire.last_attempt),
     correlationId: wire.correlation_id ?? wire.id,

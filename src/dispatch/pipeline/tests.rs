@@ -95,6 +95,7 @@ impl Fixture {
             policy: POLICY,
             url_path: Box::default(),
             policy_bytes: 0,
+            delay_start_ms: 0,
             expires_after_ms: 0,
             first_due_ms,
             first_occurrence: 0,

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use boomerang_base::clock::Clock;
 use boomerang_core::{
-    GroupId, IdempotencyHash, InstantMs, ItemId, Policy, PolicyId, SLOTS, Slot, SlotSet,
+    Due, GroupId, IdempotencyHash, InstantMs, ItemId, Policy, PolicyId, SLOTS, Slot, SlotSet,
 };
 use boomerang_schema::codec::can_encode;
 use boomerang_schema::format::Format;
@@ -342,7 +342,8 @@ impl BatchBuilder {
             }
             Proposal::Edit { id, access_scope, version, due, change } => {
                 let dispatch_status = hold(id);
-                let change = Change { due_ms: due.map(|due| due.at(now_ms)), ..change };
+                let is_delay = matches!(due, Some(Due::In(_)));
+                let change = Change { due_ms: due.map(|due| due.at(now_ms)), is_delay, ..change };
                 Request::Edit(Edit { id, access_scope, dispatch_status, version, change })
             }
             Proposal::Pause { id, access_scope, paused, note, plan } => {
@@ -470,6 +471,7 @@ impl BatchBuilder {
             client,
             policy,
             due_ms,
+            is_delay: matches!(due, Due::In(_)),
             recurrence,
             tags,
             idempotency,

@@ -132,6 +132,7 @@ impl Fixture {
             policy: PolicyId([0; 16]),
             url_path: Box::default(),
             policy_bytes: 0,
+            delay_start_ms: 0,
             expires_after_ms: 0,
             first_due_ms,
             first_occurrence: 0,

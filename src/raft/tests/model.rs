@@ -132,6 +132,7 @@ impl GroupModel {
                         client: client(),
                         policy: rng.random_range(0..2),
                         due_ms: now_ms + rng.random_range(0..60_000),
+                        is_delay: false,
                         recurrence: rng
                             .random_ratio(1, 4)
                             .then(|| Recurrence::every(rng.random_range(10..1_000))),

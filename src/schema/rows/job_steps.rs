@@ -46,6 +46,8 @@ pub struct JobSteps {
     pub requests: u32,
     /// How often the job was replayed.
     pub replays: u32,
+    /// Whether the last replay was forced, so that it also resumes children that may be undone.
+    pub is_forced: bool,
     pub suspension: Suspension,
     /// Whether a suspension of the running attempt must end at once, because the worker may not
     /// have seen a step end.
@@ -100,17 +102,26 @@ impl JobSteps {
 
     /// Reopens the failures that the handler has not survived, and the calls that the job's end has
     /// cancelled.
-    pub fn reopen(&mut self) {
+    pub fn reopen(&mut self, is_forced: bool) {
+        self.is_forced = is_forced;
         self.replays = self.replays.saturating_add(1);
         self.step_retries = 0;
         self.skip_backoffs();
         for entry in &mut self.entries {
-            if entry.failure.is_some_and(|stage| stage != FailureStage::Survived)
-                || entry.pending.is_some_and(|step| step.is_cancelled)
-            {
+            if entry.is_reopened_by_retry() {
                 entry.failure = Some(FailureStage::Reopened);
+                entry.may_follow_undo = false;
             }
         }
+    }
+
+    /// The number of functions and calls that a retry would not repeat.
+    pub fn kept_effects(&self) -> usize {
+        let has_effect = |entry: &&StepEntry| {
+            matches!(entry.kind, JobStepKind::Run | JobStepKind::Call)
+                && !entry.is_reopened_by_retry()
+        };
+        self.entries.iter().filter(has_effect).count()
     }
 
     /// The size of the steps that a lease includes.
@@ -146,9 +157,19 @@ pub struct StepEntry {
     pub retry_ms: InstantMs,
     /// The last claim in which a reply has shown the sleep, wait or call as pending, or 0.
     pub pending_claim: u32,
+    /// Whether reopening this failure could continue work that was undone: the handler has reacted
+    /// with further steps before it threw the failure, or the child [may be undone] itself.
+    ///
+    /// [may be undone]: super::jobs::JobRow::may_be_undone
+    pub may_follow_undo: bool,
 }
 
 impl StepEntry {
+    pub fn is_reopened_by_retry(&self) -> bool {
+        self.failure.is_some_and(|stage| stage != FailureStage::Survived)
+            || self.pending.is_some_and(|step| step.is_cancelled)
+    }
+
     /// Whether recording the step runs it again, instead of returning its stored state.
     pub fn is_open(&self) -> bool {
         matches!(self.failure, Some(FailureStage::Retrying | FailureStage::Reopened))
@@ -281,6 +302,8 @@ pub struct ParentCall {
     /// The parent's [`JobSteps::replays`]. It orders the requests that start, retry and cancel the
     /// child, which may arrive in any order.
     pub replays: u32,
+    /// See [`JobSteps::is_forced`].
+    pub is_forced: bool,
     pub ancestors: Ancestors,
     /// The parent's [author](super::jobs::JobSpec::author), who controls the child too.
     pub author: Option<ClientNumber>,

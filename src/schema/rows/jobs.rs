@@ -42,6 +42,8 @@ pub struct JobSpec {
     pub run: Option<ItemId>,
     /// How often `run` had been retried when it last submitted or cancelled the job.
     pub run_retries: u32,
+    /// See [`Progress::is_forced`](super::workflows::Progress::is_forced).
+    pub is_run_forced: bool,
     /// A copy of the handler in the job's input.
     pub handler: String,
     /// How long after its first due time the job may still start an attempt; 0 means no limit.
@@ -157,6 +159,8 @@ pub struct JobRow {
     pub lane: Hash,
     pub state: JobState,
     pub due_ms: InstantMs,
+    /// The [start of the delay](boomerang_core::Due::delay_start) that ends at the first due time.
+    pub delay_start_ms: InstantMs,
     /// The job's sequence number among the partition's submissions. Once the job has ended, this is
     /// instead its sequence number among the partition's ended jobs.
     pub number: u64,
@@ -233,6 +237,14 @@ impl JobRow {
     /// Whether the job and its children have ended.
     pub fn has_stopped(&self) -> bool {
         self.state.has_ended() && !self.has_pending_calls()
+    }
+
+    /// Whether a retry would skip steps that a failure handler or a later step may have undone.
+    pub fn may_be_undone(&self) -> bool {
+        let has_failed = matches!(self.state, JobState::Failed | JobState::Cancelled);
+        let Some(steps) = self.steps.as_ref().filter(|_| has_failed) else { return false };
+        self.failure_handler_job.is_some() && steps.kept_effects() > 0
+            || steps.entries.iter().any(|step| step.may_follow_undo && step.is_reopened_by_retry())
     }
 
     /// Whether the job's waiter may learn that it has ended. A run also waits for the failure
@@ -334,6 +346,7 @@ impl JobRow {
     pub fn set_first_due(&mut self, due_ms: InstantMs) {
         let after_ms = self.spec.expires_after_ms;
         self.due_ms = due_ms;
+        self.delay_start_ms = 0;
         let has_recorded_steps = self.steps.as_ref().is_some_and(|steps| steps.requests > 0);
         self.expires_ms =
             (after_ms > 0 && !has_recorded_steps).then(|| due_ms.saturating_add(after_ms));

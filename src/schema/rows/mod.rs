@@ -113,6 +113,8 @@ pub struct TaskRow {
     /// policy.
     pub policy_bytes: usize,
     pub first_due_ms: InstantMs,
+    /// The [start of the delay](boomerang_core::Due::delay_start) that ends at `first_due_ms`.
+    pub delay_start_ms: InstantMs,
     /// The occurrence that is due at `first_due_ms`: 0, unless the task was rescheduled.
     pub first_occurrence: u64,
     pub recurrence: Option<Recurrence>,
@@ -316,6 +318,8 @@ pub struct Notification {
     pub retries: u32,
     /// See [`workflows::Progress::is_partly_undone`].
     pub is_partly_undone: bool,
+    /// The job, or a job of the run, if it [may be undone](jobs::JobRow::may_be_undone).
+    pub undone_job: Option<ItemId>,
 }
 
 impl Notification {
@@ -625,6 +629,8 @@ pub struct BulkSpec {
     /// The labels in `filter`, whose erasure deletes the change.
     pub labels: Vec<LabelHash>,
     pub dry_run: bool,
+    /// Also retries the jobs that [may be undone](jobs::JobRow::may_be_undone).
+    pub force: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

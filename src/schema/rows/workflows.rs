@@ -260,10 +260,17 @@ pub struct Progress {
     pub compensation_failure: Option<String>,
     /// The first child run that has ended with a failed compensation, in itself or in a descendant.
     pub partly_undone_child: Option<ItemId>,
+    /// The first job of this run or of a descendant that has ended, and
+    /// [may be undone](super::jobs::JobRow::may_be_undone).
+    pub undone_job: Option<ItemId>,
+    /// Whether the last retry was made despite an `undone_job`, and so resumes such jobs.
+    pub is_forced: bool,
     /// Whether the run counts in [`ConcurrencyLimitRow::running`].
     pub holds_concurrency_permit: bool,
     /// When the run is due or, if it was retried, the time of the last retry.
     pub due_ms: InstantMs,
+    /// The [start of the delay](boomerang_core::Due::delay_start) that ends at `due_ms`.
+    pub delay_start_ms: InstantMs,
     pub started_ms: InstantMs,
     /// When the time limit of the current compensation or of `finally` started: when its turn came,
     /// or at the last resume if that is later.
@@ -350,6 +357,12 @@ impl Progress {
             Some(failure) => format!("{}; compensation is incomplete: {failure}", self.reason),
             None => self.reason.clone(),
         }
+    }
+
+    /// The job because of which a retry must name a step, if there is no other such reason.
+    pub fn job_that_blocks_retry(&self) -> Option<ItemId> {
+        let has_failed = self.phase == Phase::Ended && self.verdict != Some(StepState::Succeeded);
+        self.undone_job.filter(|_| has_failed && !self.is_partly_undone())
     }
 
     /// Whether a compensation has failed, in this run or in a descendant.
@@ -552,6 +565,8 @@ pub struct StepTask {
     pub resumes: Option<ItemId>,
     /// The run's [`Progress::retries`].
     pub retries: u32,
+    /// The run's [`Progress::is_forced`].
+    pub is_forced: bool,
     pub delegation: Delegation,
     /// The run's [`RunSpec::scheduled_for_ms`].
     pub scheduled_for_ms: InstantMs,

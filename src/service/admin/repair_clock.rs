@@ -8,8 +8,10 @@ use boomerang_base::held_clock::HELD_CLOCK_ADVICE;
 use boomerang_core::{GroupId, ItemId};
 use boomerang_dispatch::propose::{Proposal, WATERMARK_AHEAD_MS};
 use boomerang_schema::keys::{Key, KeyRange};
-use boomerang_schema::rows::{DueIndexRow, NEVER};
+use boomerang_schema::rows::NEVER;
+use boomerang_schema::rows::workflows::Phase;
 use boomerang_schema::{StoreError, table};
+use boomerang_shard::workflows::RunRequest;
 use boomerang_shard::{Request, RewindClock, ShardClock, is_ahead, read_task};
 use boomerang_store::Store;
 use boomerang_wire::problems::Code;
@@ -27,6 +29,7 @@ use crate::problem::Problem;
 const AHEAD_MS_MIN: u64 = 1_000;
 /// Maximum tasks per index scan, and therefore per Raft log entry.
 const BATCH_TASKS_MAX: usize = 1_000;
+const BATCH_RUNS_MAX: usize = 256;
 
 /// A scan that a repair performs, in order.
 #[derive(Clone, Copy, Serialize, Deserialize)]
@@ -39,6 +42,7 @@ enum Step {
     /// node leads, nothing is dispatched before it is due by this node's clock.
     Mark(u8),
     RewindJobs,
+    RewindRuns,
     Replan,
 }
 
@@ -92,6 +96,7 @@ pub(crate) async fn repair(
     let position = match cursor.step {
         Step::Mark(number) => mark(node, group, number, position, &mut cursor).await?,
         Step::RewindJobs => rewind_jobs(node, group, position, needs_rewind).await?,
+        Step::RewindRuns => rewind_runs(node, group, position).await?,
         Step::Replan => replan(node, group, position).await?,
     };
     cursor.position = position.map(Key::into_bytes);
@@ -107,7 +112,8 @@ pub(crate) async fn repair(
             Some(Step::RewindJobs)
         }
         Step::Mark(number) => Some(Step::Mark(number + 1)),
-        Step::RewindJobs => Some(Step::Replan),
+        Step::RewindJobs => Some(Step::RewindRuns),
+        Step::RewindRuns => Some(Step::Replan),
         Step::Replan => None,
     };
     Ok(ClockRepair {
@@ -136,7 +142,7 @@ async fn mark(
             .below(watermark_ms.saturating_add(1)),
         _ => table::DueIndex::range(group).at_least(NEVER),
     };
-    let (tasks, next) = scan_batch(node, range, position, move |store, id, _| {
+    let (tasks, next) = scan_batch(node, range, position, move |store, id| {
         // A watermark due time of 0 means that the task is already marked.
         let covered = 1..=watermark_ms;
         let task = read_task(store, group, id)?;
@@ -158,8 +164,32 @@ async fn mark(
     Ok(next)
 }
 
+/// Restarts the delays and timeouts of runs that count from what is now the future. Handles one
+/// batch, and returns where to continue, if any runs remain.
+async fn rewind_runs(
+    node: &Node,
+    group: GroupId,
+    position: Option<Key>,
+) -> Result<Option<Key>, Problem> {
+    let mut range = table::Run::range(group).start_at(position.unwrap_or_default());
+    let rows = blocking::in_place(|| range.scan(&node.store, BATCH_RUNS_MAX))?;
+    let now_ms = node.clock.now_ms();
+    let owned = node.proposer.slots().owned(group)?;
+    let rewinds = rows.into_iter().filter_map(|(table::Run { id }, row)| {
+        let run = row.progress;
+        let has_right_time = run.phase == Phase::Scheduled
+            && run.wake_ms == Some(run.due_ms)
+            && run.delay_start_ms <= now_ms;
+        let request = Request::Run(Box::new(RunRequest::RewindClock(id)));
+        (run.phase.is_live() && !has_right_time && owned.contains(id.slot()))
+            .then(|| node.proposer.submit_and_wait(group, Proposal::Plain(request)))
+    });
+    try_join_all(rewinds).await?;
+    Ok((!range.is_empty()).then_some(range.from))
+}
+
 /// Recomputes the next due time of each recurring task that the skewed clock advanced, starting
-/// from the current time. Also makes the internal tasks of jobs due, if that clock created them.
+/// from the current time. Also restarts the delay of each one-time task, if that clock started it.
 /// Handles one batch, and returns where to continue, if any tasks remain.
 async fn replan(
     node: &Node,
@@ -168,9 +198,8 @@ async fn replan(
 ) -> Result<Option<Key>, Problem> {
     let now_ms = node.clock.now_ms();
     let range = table::DueIndex::range(group).at_least(now_ms);
-    let (tasks, next) = scan_batch(node, range, position, move |store, id, row| {
-        let may_be_ahead = row.recurring || id.created_at() > now_ms;
-        let found = if may_be_ahead { read_task(store, group, id)? } else { None };
+    let (tasks, next) = scan_batch(node, range, position, move |store, id| {
+        let found = read_task(store, group, id)?;
         Ok(found.is_some_and(|(task, cursor)| is_ahead(id, &task, &cursor, now_ms)))
     })
     .await?;
@@ -204,7 +233,7 @@ async fn scan_batch(
     node: &Node,
     mut range: KeyRange<table::DueIndex>,
     position: Option<Key>,
-    predicate: impl Fn(&Store, ItemId, DueIndexRow) -> Result<bool, StoreError> + Send + 'static,
+    predicate: impl Fn(&Store, ItemId) -> Result<bool, StoreError> + Send + 'static,
 ) -> Result<(Vec<ItemId>, Option<Key>), StoreError> {
     let store = node.store.clone();
     if let Some(position) = position {
@@ -212,8 +241,8 @@ async fn scan_batch(
     }
     let read = blocking::spawn(move || {
         let mut tasks = Vec::new();
-        for (key, row) in range.scan_back(&store, BATCH_TASKS_MAX)? {
-            if predicate(&store, key.id, row)? {
+        for (key, _) in range.scan_back(&store, BATCH_TASKS_MAX)? {
+            if predicate(&store, key.id)? {
                 tasks.push(key.id);
             }
         }
@@ -224,6 +253,7 @@ async fn scan_batch(
 
 #[cfg(test)]
 mod tests {
+    use boomerang_core::Slot;
     use boomerang_core::timetable::Timetable;
     use boomerang_dispatch::propose::planner::PlanInput;
     use boomerang_schema::rows::schedules::NextDue;
@@ -231,7 +261,7 @@ mod tests {
     use boomerang_wire::convert::timetable_to;
     use boomerang_wire::proto::cluster_request::Action;
     use boomerang_wire::proto::cluster_response::Body;
-    use boomerang_wire::proto::{ClusterRequest, CreateJobsRequest, NewJob, Task};
+    use boomerang_wire::proto::{self, ClusterRequest, CreateJobsRequest, NewJob, Task};
 
     use super::*;
     use crate::test_util::{HOUR_MS, TestNode, assert_problem, local_task};
@@ -374,6 +404,67 @@ mod tests {
         assert!((earliest_ms..=earliest_ms + HOUR_MS).contains(&rewound_ms), "{rewound_ms}");
         run_repair(&fixture, false).await;
         assert_eq!(due_ms(), rewound_ms);
+    }
+
+    /// Creates every kind of delayed work under the wrong time. Afterwards, the shard's indexes must
+    /// have no time near that, except for the absolute ones.
+    #[tokio::test(start_paused = true)]
+    async fn repair_restarts_every_delay_and_keeps_absolute_times() {
+        const SKEW_MS: u64 = 1_000 * HOUR_MS;
+        let fixture = TestNode::start().await.with_all_shards().await;
+        let admin = fixture.admin();
+        fixture.advance_shard_time(SKEW_MS).await;
+        let started_ms = fixture.node.clock.now_ms();
+        let absolute_ms = started_ms + 2 * SKEW_MS;
+        for (delay_ms, due_ms) in [(1, 0), (HOUR_MS, 0), (0, absolute_ms)] {
+            let task = Task { delay_ms, due_ms, ..local_task() };
+            fixture.call(&admin, task).await.unwrap();
+            let jobs = vec![NewJob { delay_ms, due_ms, ..Default::default() }];
+            let request = CreateJobsRequest { queue: fixture.local_queue(), jobs };
+            fixture.call(&admin, request).await.unwrap();
+        }
+        let definition = serde_json::json!({"timeout": "2h", "steps": [
+            {"id": "nap", "sleep": "1h"},
+            {"id": "until", "sleep_until": absolute_ms},
+            {"id": "wait", "signal": "go", "timeout": "1h"},
+            {"id": "job", "queue": "q"},
+        ]});
+        let text = definition.to_string();
+        let put = proto::PutWorkflowRequest { name: "w".into(), text, ..Default::default() };
+        fixture.call(&admin, put).await.unwrap();
+        for delay_ms in [0, HOUR_MS] {
+            // The idempotency key names a slot of the skewed shard.
+            let idempotency_key = Slot(0).idempotency_key(format_args!("{delay_ms}"));
+            let start = proto::CreateRunRequest {
+                name: "w".into(),
+                delay_ms,
+                idempotency_key,
+                ..Default::default()
+            };
+            fixture.call(&admin, start).await.unwrap();
+        }
+        let skewed_times = || {
+            let store = &fixture.node.store;
+            let tasks = table::DueIndex::range(GROUP).below(NEVER).all_rows(store).unwrap();
+            let jobs = table::Job::range(GROUP).all_rows(store).unwrap();
+            let tasks = tasks.into_iter().map(|(key, _)| key.due_ms);
+            let times = tasks.chain(jobs.into_iter().map(|(_, job)| job.due_ms));
+            Vec::from_iter(times.filter(|at_ms| *at_ms >= started_ms + SKEW_MS / 2))
+        };
+        assert_eq!(skewed_times().len(), 12, "3 tasks, 3 jobs, 2 runs and 4 steps");
+        assert!(run_repair(&fixture, false).await.repaired);
+        assert_eq!(skewed_times(), [absolute_ms; 3]);
+
+        let hour = started_ms + HOUR_MS..started_ms + HOUR_MS + 60_000;
+        let due_in_an_hour = || {
+            let range = table::DueIndex::range(GROUP).at_least(hour.start).below(hour.end);
+            range.all_rows(&fixture.node.store).unwrap()
+        };
+        let delayed = due_in_an_hour();
+        assert_eq!(delayed.len(), 4, "a task, a run, a sleep and a timeout");
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        run_repair(&fixture, false).await;
+        assert_eq!(due_in_an_hour(), delayed, "a second repair should move nothing");
     }
 
     #[tokio::test(start_paused = true)]

@@ -239,7 +239,7 @@ impl Items<'_> {
                 ..Default::default()
             }),
             (BulkResource::Jobs, BulkAction::Retry) => {
-                self.apply(proto::RetryJobRequest { job_id: id })
+                self.apply(proto::RetryJobRequest { job_id: id, force: spec.force })
             }
             (BulkResource::Jobs, _) => self.apply(proto::CancelJobRequest { job_id: id }),
             (BulkResource::Runs, BulkAction::Retry) => {

@@ -98,8 +98,12 @@ fn build_spec(
         Some(Filter::Jobs(filter)) => (BulkResource::Jobs, builder.jobs(filter)?),
         Some(Filter::Runs(filter)) => (BulkResource::Runs, builder.runs(filter)?),
     };
+    let StartBulkChangeRequest { dry_run, force, .. } = *request;
+    if force && (resource, action) != (BulkResource::Jobs, BulkAction::Retry) {
+        return Err(Problem::invalid("force", "is allowed only in a retry of jobs"));
+    }
     let labels = label_hashes(request.filter.as_ref());
-    Ok(BulkSpec { action, resource, filter: filter.into(), labels, dry_run: request.dry_run })
+    Ok(BulkSpec { action, resource, filter: filter.into(), labels, dry_run, force })
 }
 
 fn label_hashes(filter: Option<&Filter>) -> Vec<LabelHash> {

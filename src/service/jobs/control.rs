@@ -90,7 +90,7 @@ async fn validate_retry(
         Some(job) if job.state.has_ended() => reserve_retry(service, &job).await?,
         _ => QuotaReservation::unlimited(),
     };
-    Ok((JobRequest::Retry(id, access_scope), reservation))
+    Ok((JobRequest::Retry(id, access_scope, request.force), reservation))
 }
 
 /// Changes the due time, payload or priority of a waiting job.

@@ -110,6 +110,7 @@ pub(crate) fn job_from_proto(
         author: None,
         run: None,
         run_retries: 0,
+        is_run_forced: false,
         handler: input.handler.clone(),
         expires_after_ms,
         dead_letter: policy.dead_letter,
@@ -166,6 +167,7 @@ pub(crate) fn job_to_proto(
     let failure = job.failure().filter(|_| job.state == JobState::Failed);
     let lease_ms = job.running().map_or(job.spec.lease_ms, |attempt| attempt.lease_ms);
     let step_count = job.step_count();
+    let may_be_undone = job.may_be_undone();
     let children = job.steps.as_deref().and_then(super::steps::child_counts);
     let due_ms = shown_due_ms(&job);
     let spec = job.spec;
@@ -210,6 +212,7 @@ pub(crate) fn job_to_proto(
         cancelled_by: job.cancelled_by.map(|client| client.to_string()).unwrap_or_default(),
         scheduled_for_ms: spec.scheduled_for_ms,
         step_count,
+        may_be_undone,
         children,
         depth: spec.parent.as_ref().map_or(0, |call| call.ancestors.depth.into()),
         parent: spec.parent.map(|call| call.job.to_string()).unwrap_or_default(),

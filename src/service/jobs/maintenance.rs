@@ -227,7 +227,7 @@ pub(crate) async fn rewind_jobs(
                 || attempt.lease_until_ms > now_ms + attempt.lease_ms
         });
         if !job.state.has_ended()
-            && (may_be_ahead || id.created_at() > now_ms || is_early)
+            && (may_be_ahead || id.created_at().max(job.delay_start_ms) > now_ms || is_early)
             && node.proposer.slots().owned(group)?.contains(id.slot())
         {
             rewinds.push(propose_and_wait(node, group, JobRequest::RewindClock(id)));

@@ -58,6 +58,10 @@ use boomerang_shard::jobs::JobEffect;
 use boomerang_wire::operations::WAIT_MS_MAX;
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, watch};
+use tokio::time::Instant;
+
+use crate::Service;
+use crate::auth::sessions::Session;
 
 /// Maximum time that one long poll between nodes may wait. Longer waits are split into several
 /// requests.
@@ -189,6 +193,14 @@ impl Observer for JobTracker {
             self.registries.lock().values().for_each(|changes| changes.send_replace(()));
         }
     }
+}
+
+/// Whether the caller of a request that has waited since `received_at` must get no more data.
+fn was_revoked_since(service: &Service, session: &Session, received_at: Instant) -> bool {
+    // A younger request is not checked, because this node may still lack a client that the system
+    // shard's leader has confirmed.
+    received_at.elapsed() > Duration::from_secs(1)
+        && service.node.directory.is_revoked(session, service.real_ms()).unwrap_or(false)
 }
 
 /// Validates a request's `wait_ms` and converts it to a duration.

@@ -73,10 +73,6 @@ const CLAIM_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a repeated poll waits for its partitions. It outlasts an election.
 const REPEAT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// A poll that has taken longer checks its credentials again before it returns jobs. The others
-/// must not, because this node may lack a client that the system shard's leader has confirmed.
-const REAUTHENTICATE_AFTER: Duration = Duration::from_secs(1);
-
 const NO_RESPONSE: &str = "the partition's leader is not responding";
 
 type WorkerKey = (Owner, WorkerId);
@@ -470,7 +466,9 @@ impl ActivePoll {
             } else if self.reserved_by == Some(target.partition) {
                 self.reserve(None);
             }
-            if !response.leases.is_empty() && self.was_revoked_while_waiting() {
+            if !response.leases.is_empty()
+                && super::was_revoked_since(&self.service, &self.session, self.received_at)
+            {
                 // The worker learns of it when its next request is authenticated.
                 let _ = Box::pin(self.claimer(target).close(Reason::Undelivered)).await;
                 self.deadline = Instant::now();
@@ -486,12 +484,6 @@ impl ActivePoll {
             }
         }
         last_error.map_or(Ok(Vec::new()), Err)
-    }
-
-    fn was_revoked_while_waiting(&self) -> bool {
-        let directory = &self.service.node.directory;
-        self.received_at.elapsed() > REAUTHENTICATE_AFTER
-            && directory.is_revoked(&self.session, self.service.real_ms()).unwrap_or(false)
     }
 
     fn peek_key(&self, target: &PollTarget) -> PeekKey {

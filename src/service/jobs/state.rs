@@ -101,6 +101,12 @@ pub(crate) fn rejection_to_problem(rejection: JobRejection, group: GroupId) -> P
                  key since; to repeat the older work anyway, create a new job"
             ),
         ),
+        JobRejection::MayBeUndone => Problem::new(
+            Code::Conflict,
+            "a retry skips the steps that have succeeded, but a failure handler or the steps after \
+             a failure may have undone them, in this job or in a child; if they have, create a \
+             new job, and otherwise retry the job with `force`",
+        ),
         JobRejection::Suspended => Problem::new(
             Code::Conflict,
             "the job is waiting for one of its steps; send the signal that it waits for, or change \
@@ -147,7 +153,7 @@ fn holder(request: &JobRequest) -> Option<Holder> {
         | JobRequest::RecordSteps(lease, _) => lease.holder.into(),
         JobRequest::Worker(owner, ..) | JobRequest::CreateQueue(owner, ..) => (*owner).into(),
         JobRequest::Cancel(_, access_scope, _)
-        | JobRequest::Retry(_, access_scope)
+        | JobRequest::Retry(_, access_scope, _)
         | JobRequest::Signal(_, access_scope, _)
         | JobRequest::AwaitedSignal(_, access_scope, _)
         | JobRequest::Update(_, access_scope, _) => (*access_scope).into(),

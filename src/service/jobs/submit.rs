@@ -94,6 +94,7 @@ pub(crate) struct TaskOrigin {
     /// See [`JobSpec::run`](boomerang_schema::rows::jobs::JobSpec::run).
     pub run: Option<ItemId>,
     pub run_retries: u32,
+    pub is_run_forced: bool,
     /// `None` for a cancellation, whose job is [precancelled](NewJob::is_precancelled). If such a
     /// submission fails with `LimitReached`, the queue does not exist and cannot be created.
     pub waiter: Option<Waiter>,
@@ -295,6 +296,7 @@ fn set_origin(job: &mut NewJob, origin: TaskOrigin, is_ordered: bool, has_retry:
     job.spec.parent = origin.call.map(Box::new);
     job.spec.run = origin.run;
     job.spec.run_retries = origin.run_retries;
+    job.spec.is_run_forced = origin.is_run_forced;
     job.spec.author = origin.author;
     job.spec.waiter = origin.waiter;
     job.spec.scheduled_for_ms = origin.call.map_or(origin.scheduled_for_ms, |_| 0);

@@ -759,7 +759,7 @@ async fn job_is_cancelled_retried_timed_out_and_removed() {
     assert_eq!(fixture.finish(&lease, Outcome::Fail).await.unwrap().state(), job::State::Cancelled);
     fixture
         .test_node
-        .call(&fixture.test_node.client(), RetryJobRequest { job_id: job_id.clone() })
+        .call(&fixture.test_node.client(), RetryJobRequest { job_id: job_id.clone(), force: false })
         .await
         .unwrap();
     fixture.test_node.set_disk_low();
@@ -775,7 +775,7 @@ async fn job_is_cancelled_retried_timed_out_and_removed() {
     let failed_job = fixture.get(&job_id, 0).await.unwrap();
     assert_eq!(failed_job.attempts[0].state(), job_attempt::State::TimedOut);
     fixture.test_node.set_disk_ok();
-    let retry = RetryJobRequest { job_id: job_id.clone() };
+    let retry = RetryJobRequest { job_id: job_id.clone(), force: false };
     fixture.test_node.call(&fixture.test_node.client(), retry).await.unwrap();
     cancel().await.unwrap();
     fixture.test_node.set_disk_low();
@@ -821,7 +821,7 @@ async fn finished_job_counts_against_byte_quota_until_removed() {
     let rejected = fixture.submit([with_payload(600)]).await.remove(0);
     assert!(rejected.error_message.contains("finished jobs"), "{rejected:?}");
 
-    node.call(&client, RetryJobRequest { job_id })
+    node.call(&client, RetryJobRequest { job_id, force: false })
         .await
         .expect("a retry should need no more byte quota");
     assert_eq!(usage().await, (1, input_bytes));
@@ -1186,11 +1186,13 @@ async fn key_refers_to_newest_unfinished_job_or_else_last_finished() {
     let lease = fixture.claim_one().await;
     let follower = fixture.submit_one(replacement("b")).await;
     assert_eq!(fixture.cancel_by_key().await, job::State::Cancelled);
-    let problem = node.expect_rejection(&client, RetryJobRequest { job_id: follower.job_id }).await;
+    let problem = node
+        .expect_rejection(&client, RetryJobRequest { job_id: follower.job_id, force: false })
+        .await;
     assert_problem("the key is held", &problem, Code::Conflict, &first.job_id);
     assert_eq!(fixture.cancel_by_key().await, job::State::Running);
     fixture.finish(&lease, Outcome::Fail).await.unwrap();
-    node.call(&client, RetryJobRequest { job_id: "key:q/k".into() }).await.unwrap();
+    node.call(&client, RetryJobRequest { job_id: "key:q/k".into(), force: false }).await.unwrap();
     assert_eq!(job(&fixture.claim_one().await).name, "a");
     for (job_id, code, text) in [
         ("key:q/x", Code::NotFound, "no job with key 'x' in queue 'q'"),

@@ -12,6 +12,7 @@ use boomerang_wire::proto::{
     RetryTaskRequest, RetryTaskResponse, TaskState, TriggerTaskRequest, TriggerTaskResponse,
 };
 
+use super::keys::last_finished;
 use super::planning::{backfill_plan, resume_plan};
 use super::{ChangeEvent, TargetTask, current_state, not_found, reserve_quota};
 use crate::Service;
@@ -170,11 +171,18 @@ fn retry_proposal(node: &Node, target: &TargetTask) -> Result<Proposal, Problem>
         return Err(not_retryable(id, &format!("its state is {state}, not failed")));
     }
     let dead_letter_id = DeadLetterId::first(id, died_ms);
-    let row = node.store.get_state(&Key::dead_letter(group, dead_letter_id))?;
+    let row = Key::dead_letter(group, dead_letter_id).read(&node.store)?;
+    // Older content must not follow newer content. The shard checks for an unfinished holder.
+    if let Some(key) = row.as_ref().and_then(|row| row.tags.as_ref()?.key_hash(row.owner))
+        && let Some(last) = last_finished(node, group, key)?.filter(|last| last.holder > id)
+    {
+        let reason = format!("the newer task {} has had its key since", last.holder);
+        return Err(not_retryable(id, &reason));
+    }
     Ok(Proposal::Replay {
         dead_letter_id,
         access_scope,
-        payload_bytes: row.map_or(0, |row| row.len()),
+        payload_bytes: row.map_or(0, |row| row.counted_bytes as usize),
         edited_payload: None,
         is_retry: true,
     })
@@ -493,6 +501,16 @@ mod tests {
         let replay = ReplayDeadLetterRequest { dead_letter_id, payload: None };
         let new_id = fixture.call(&fixture.client(), replay).await.unwrap().task_id;
         assert!(!new_id.is_empty() && new_id != id, "a replay should get a new ID: {new_id}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn task_is_not_retried_after_a_newer_one_with_its_key() {
+        let fixture = TestNode::start().await.with_all_shards().await;
+        let old = failed_task(&fixture, "k").await;
+        let new = failed_task(&fixture, "k").await;
+        let rejection = fixture.expect_rejection(&fixture.client(), retry(&old)).await;
+        assert_problem("superseded", &rejection, Code::Conflict, &new);
+        fixture.call(&fixture.client(), retry(&new)).await.unwrap();
     }
 
     #[tokio::test(start_paused = true)]

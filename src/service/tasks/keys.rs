@@ -73,7 +73,7 @@ pub(super) fn resolve<'a>(
 }
 
 /// Searches the retained hours of the history, newest first.
-fn last_finished(
+pub(super) fn last_finished(
     node: &Node,
     group: GroupId,
     key: IdempotencyHash,

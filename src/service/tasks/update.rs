@@ -83,6 +83,7 @@ pub(crate) async fn update(
     let policy_bytes = request.callback.as_ref().map_or(0, Message::encoded_len)
         + request.dlq.as_ref().map_or(0, Message::encoded_len);
     let mut change = Change {
+        is_delay: false,
         due_ms: None,
         payload: request.payload,
         callback: request

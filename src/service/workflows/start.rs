@@ -507,7 +507,7 @@ fn rejoin_action(
     // The parent's retry was checked against the same quota.
     let waiter = waiter_of(request)?.ok_or_else(|| Problem::invalid("waiter", "is empty"))?;
     let quotas = quotas_of(service, session.caller.owner);
-    Ok(RunAction::Resume { parent_retries, waiter, quotas })
+    Ok(RunAction::Resume { parent_retries, is_forced: request.is_forced, waiter, quotas })
 }
 
 async fn store(

@@ -51,6 +51,15 @@ impl From<RunRejection> for Problem {
             RunRejection::Conflict(reason) => {
                 Self::new(Code::Conflict, format!("{reason}; nothing was changed"))
             }
+            RunRejection::JobMayBeUndone(job) => Self::new(
+                Code::Conflict,
+                format!(
+                    "job {job} would skip its steps that have succeeded, but its failure handler \
+                     or later steps may have undone them; to retry regardless, set `step` to the \
+                     step that has failed or was cancelled, whose child run, if it has one, then \
+                     starts from the beginning"
+                ),
+            ),
             RunRejection::KeyInUse(holder) => Self::new(
                 Code::Conflict,
                 format!(

@@ -418,7 +418,7 @@ async fn step_keeps_one_job_until_a_permanent_failure_and_retry_resumes_it() {
 
     let get = proto::GetJobRequest { job_id: first.clone(), ..Default::default() };
     assert_eq!(fixture.call(&fixture.client(), get).await.unwrap().job.unwrap().run_id, run_id);
-    let retry_job = proto::RetryJobRequest { job_id: first.clone() };
+    let retry_job = proto::RetryJobRequest { job_id: first.clone(), force: false };
     let problem = fixture.expect_rejection(&fixture.client(), retry_job).await;
     assert!(problem.code == Code::Conflict && problem.text.contains(&run_id), "{problem:?}");
 

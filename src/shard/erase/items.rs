@@ -115,8 +115,15 @@ impl Shard<'_, '_> {
     ) -> Result<(), StoreError> {
         let Some(waiter) = waiter.filter(|_| selection.label.is_some()) else { return Ok(()) };
         let failure = Some(erased_failure());
-        let notification =
-            Notification { waiter, target, protocol, failure, retries: 0, is_partly_undone: false };
+        let notification = Notification {
+            waiter,
+            target,
+            protocol,
+            failure,
+            retries: 0,
+            is_partly_undone: false,
+            undone_job: None,
+        };
         self.add_notification((owner, client), None, notification, Bytes::new())
     }
 

@@ -72,14 +72,18 @@ impl Shard<'_, '_> {
             step,
             first_job_hash,
             replays: steps.replays,
+            is_forced: steps.is_forced,
             ancestors: call.ancestors,
             author: job.spec.author,
         };
         let task_id = self.free_task_id(id, u64::from(step) << 32)?;
         let waits_on_order = call.place.is_some_and(|place| next_call_for(steps, place).is_some());
         let kind = TaskKind::Call(Box::new(parent));
+        let now_ms = self.meta.now_ms;
+        let due_ms = call.due.at(now_ms).max(now_ms);
         let task = TaskRow {
-            first_due_ms: call.due.at(self.meta.now_ms).max(self.meta.now_ms),
+            first_due_ms: due_ms,
+            delay_start_ms: if due_ms > now_ms { call.due.delay_start(now_ms) } else { now_ms },
             tags: Some(call.tags),
             headers: call.headers,
             expires_after_ms: call.expires_after_ms,
@@ -102,6 +106,17 @@ impl Shard<'_, '_> {
         if let Some(steps) = &mut job.steps
             && self.leave_place(call.job, steps, call.step)?
         {
+            self.rows.put(Key::job(self.group, call.job), &job);
+        }
+        Ok(())
+    }
+
+    /// Records that the child of a call [may be undone](JobRow::may_be_undone).
+    pub(crate) fn record_undone_child(&mut self, call: &ParentCall) -> Result<(), StoreError> {
+        let mut job = self.rows.require(&Key::job(self.group, call.job))?;
+        if let Some(steps) = &mut job.steps {
+            steps.entries[call.step as usize].may_follow_undo = true;
+            // No index depends on this.
             self.rows.put(Key::job(self.group, call.job), &job);
         }
         Ok(())
@@ -262,12 +277,15 @@ impl Shard<'_, '_> {
         job.spec.parent.clone_from(&spec.parent);
         job.spec.run_retries = spec.run_retries;
         job.spec.task = spec.task;
-        let Some(input) = input.filter(|_| job.state != JobState::Succeeded) else {
+        // A parent that did not wait for the job's end now learns that its retry needs force.
+        let is_forced = spec.parent.as_ref().map_or(spec.is_run_forced, |call| call.is_forced);
+        let may_resume = job.state != JobState::Succeeded && (is_forced || !job.may_be_undone());
+        let Some(input) = input.filter(|_| may_resume) else {
             self.rows.put(Key::job(self.group, id), job);
             return Ok(true);
         };
         if job.state.has_ended() {
-            self.restart_job(id, job, None)?;
+            self.restart_job(id, job, None, is_forced)?;
         }
         self.unindex_job(id, job)?;
         job.is_resumed |= std::mem::take(&mut job.cancelling);

@@ -52,8 +52,10 @@ impl Shard<'_, '_> {
             JobRequest::Cancel(id, access_scope, by) => {
                 self.control_job(id, access_scope, |shard, job| shard.cancel_job(id, job, &by))
             }
-            JobRequest::Retry(id, access_scope) => {
-                self.control_job(id, access_scope, |shard, job| shard.retry_job(id, job, None))
+            JobRequest::Retry(id, access_scope, force) => {
+                self.control_job(id, access_scope, |shard, job| {
+                    shard.retry_job(id, job, None, force)
+                })
             }
             JobRequest::Update(id, access_scope, change) => {
                 self.control_job(id, access_scope, |shard, job| shard.update_job(id, job, change))
@@ -150,7 +152,8 @@ impl Shard<'_, '_> {
         {
             return self.resubmit(id, submit.owner, &spec, &input, is_precancelled);
         }
-        let due_ms = if due_ms > 0 { due_ms } else { self.meta.now_ms.saturating_add(delay_ms) };
+        let due = if due_ms > 0 { Due::At(due_ms) } else { Due::In(delay_ms) };
+        let due_ms = due.at(self.meta.now_ms);
         // The outcome, and the job whose content is replaced.
         let (outcome, replaced) = match self.job_key_holder(partition, submit.owner, &spec.key)? {
             None => (SubmitOutcome::Created, None),
@@ -214,6 +217,7 @@ impl Shard<'_, '_> {
             ..new_job_row((submit.owner, &submit.client), partition, spec, number, input_bytes)
         };
         job.set_first_due(due_ms);
+        job.delay_start_ms = due.delay_start(self.meta.now_ms);
         job.update_lane();
         if let Some((_, old)) = replaced {
             self.replace_job(id, &mut job, old)?;
@@ -356,7 +360,8 @@ impl Shard<'_, '_> {
             return Ok(JobReply::Rejected(JobRejection::Suspended));
         }
         self.unindex_job(id, &job)?;
-        if let Some(due_ms) = due.map(|due| due.at(self.meta.now_ms)) {
+        if let Some(due) = due {
+            let due_ms = due.at(self.meta.now_ms);
             job.number = self.next_number(job.partition)?;
             match job.has_started() {
                 true if job.suspension() == Suspension::UntilDue => {
@@ -369,7 +374,10 @@ impl Shard<'_, '_> {
                         steps.suspension = Suspension::None;
                     }
                 }
-                false => job.set_first_due(due_ms),
+                false => {
+                    job.set_first_due(due_ms);
+                    job.delay_start_ms = due.delay_start(self.meta.now_ms);
+                }
             }
         }
         if let Some(payload) = payload {
@@ -411,6 +419,7 @@ impl Shard<'_, '_> {
         id: ItemId,
         mut job: JobRow,
         payload: Option<Bytes>,
+        force: bool,
     ) -> Result<JobReply, StoreError> {
         let now_ms = self.meta.now_ms;
         if job.is_suspended(now_ms) {
@@ -438,7 +447,10 @@ impl Shard<'_, '_> {
         if let Some(rejection) = self.check_retry_of_failure_handler(&job)? {
             return Ok(JobReply::Rejected(rejection));
         }
-        self.restart_job(id, &mut job, payload)?;
+        if job.may_be_undone() && !force {
+            return Ok(JobReply::Rejected(JobRejection::MayBeUndone));
+        }
+        self.restart_job(id, &mut job, payload, force)?;
         Ok(JobReply::Job { job: Box::new(job), changed: true })
     }
 
@@ -448,6 +460,7 @@ impl Shard<'_, '_> {
         id: ItemId,
         job: &mut JobRow,
         payload: Option<Bytes>,
+        force: bool,
     ) -> Result<(), StoreError> {
         self.unindex_job(id, job)?;
         self.stop_failure_handler(job)?;
@@ -471,7 +484,7 @@ impl Shard<'_, '_> {
         job.cancelled_by = None;
         job.spec.retry_until_ms = None;
         if let Some(steps) = &mut job.steps {
-            steps.reopen();
+            steps.reopen(force);
         }
         let due_ms = if keeps_due { job.due_ms } else { 0 };
         job.set_first_due(due_ms.max(self.meta.now_ms));
@@ -483,14 +496,17 @@ impl Shard<'_, '_> {
     }
 
     /// Adjusts a job after a clock repair. Times that the shard derived from the old clock may now
-    /// be too far in the future, so they are moved back. Due times that a client specified are
-    /// unchanged.
+    /// be too far in the future, so they are moved back. A delay starts again, and an absolute due
+    /// time is unchanged.
     fn rewind_job_clock(&mut self, id: ItemId) -> Result<JobReply, StoreError> {
         let Some(mut job) = self.job(id)?.filter(|job| !job.state.has_ended()) else {
             return Ok(JobReply::Changed(0));
         };
         let now_ms = self.meta.now_ms;
         self.unindex_job(id, &job)?;
+        if job.delay_start_ms > now_ms && !job.has_started() {
+            job.set_first_due(now_ms + job.due_ms.saturating_sub(job.delay_start_ms));
+        }
         if job.due_ms == id.created_at() {
             job.due_ms = job.due_ms.min(now_ms);
         }
@@ -626,6 +642,7 @@ pub(super) fn new_job_row(
         lane: Hash::default(),
         state: JobState::Waiting,
         due_ms: 0,
+        delay_start_ms: 0,
         number,
         attempt: 1,
         ended_ms: 0,

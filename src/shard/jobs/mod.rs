@@ -94,8 +94,9 @@ pub enum JobRequest {
     Finish(Lease, Finish),
     /// Cancels the job on behalf of this client.
     Cancel(ItemId, AccessScope, ClientId),
-    /// Requeues a failed or cancelled job, or ends the backoff of a job that has started.
-    Retry(ItemId, AccessScope),
+    /// Requeues a failed or cancelled job, or ends the backoff of a job that has started. The flag
+    /// allows that for a job that [may be undone](JobRow::may_be_undone).
+    Retry(ItemId, AccessScope, bool),
     /// Expires the lease of a running job, or a waiting job itself, or continues the cleanup of a
     /// finished or removed job. Does nothing if the [deadline](JobRow::deadline) has not passed.
     Deadline(ItemId),
@@ -356,7 +357,7 @@ impl JobRequest {
             | Self::Signal(id, ..)
             | Self::AwaitedSignal(id, ..)
             | Self::Cancel(id, ..)
-            | Self::Retry(id, _)
+            | Self::Retry(id, ..)
             | Self::Update(id, ..)
             | Self::RewindClock(id)
             | Self::Deadline(id) => std::slice::from_ref(id),
@@ -541,6 +542,8 @@ pub enum JobRejection {
     FailureIsGone(ItemId),
     /// The job cannot be retried, because this newer job has had its key.
     Superseded(ItemId),
+    /// The retry must be forced: see [`JobRow::may_be_undone`].
+    MayBeUndone,
     /// The job waits for a step, which the request cannot end.
     Suspended,
     /// Like `Limit`, for what one job may store.

@@ -293,6 +293,7 @@ impl Shard<'_, '_> {
             failure: None,
             retry_ms: 0,
             pending_claim: 0,
+            may_follow_undo: false,
         });
         u32::try_from(steps.entries.len() - 1).expect("the number of steps is limited")
     }
@@ -500,7 +501,12 @@ impl Shard<'_, '_> {
         if let Some(number) = stored {
             let mut old = self.job_step(id, number)?;
             old_bytes = old.bytes();
+            // It takes this step, one to undo, and one that undoes it.
+            let is_thrown_after_steps = steps.entries[number as usize].failure
+                == Some(FailureStage::Survived)
+                && steps.kept_effects() >= 3;
             let entry = &mut steps.entries[number as usize];
+            entry.may_follow_undo |= is_thrown_after_steps;
             let is_retrying = entry.failure == Some(FailureStage::Retrying);
             let is_repeated_failure = is_retrying
                 && old.failed_claim == claim
@@ -524,6 +530,7 @@ impl Shard<'_, '_> {
             }
             entry.failure = None;
             entry.pending = None;
+            entry.may_follow_undo = false;
             if let Some(task) = old.task.filter(|_| !is_restarted) {
                 // The call still waits for its child to stop.
                 self.remove_if_present(task)?;

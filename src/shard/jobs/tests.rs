@@ -242,7 +242,7 @@ impl TestShard {
             (9..11, _, Some(lease)) => JobRequest::Deadline(lease.id),
             (11, Some(id), _) => JobRequest::Deadline(id),
             (12, Some(id), _) => JobRequest::Cancel(id, access_scope, client()),
-            (13, Some(id), _) => JobRequest::Retry(id, access_scope),
+            (13, Some(id), _) => JobRequest::Retry(id, access_scope, true),
             (14, Some(_), _) => JobRequest::Trim(
                 partition(),
                 Retention { keep_ms: 90_000, keep_bytes: 1_000 },
@@ -297,7 +297,7 @@ impl TestShard {
                     return Err("a job that is being cancelled has absorbed a new one".into());
                 }
             }
-            (JobRequest::Retry(id, _), JobReply::Job { job, .. })
+            (JobRequest::Retry(id, ..), JobReply::Job { job, .. })
                 if is_cancelled_before_due(&jobs_before[&id])
                     && job.due_ms < jobs_before[&id].due_ms =>
             {
@@ -556,6 +556,7 @@ fn random_job(rng: &mut StdRng) -> NewJob {
         author: Some(OWNER.client),
         run: task.filter(|_| rng.random_bool(0.5)),
         run_retries: 0,
+        is_run_forced: true,
         handler: ["", "h"].choose(rng).unwrap().to_string(),
         expires_after_ms: *[0, 0, 10_000, 60_000].choose(rng).unwrap(),
         dead_letter: rng.random_bool(0.3).then(|| "http://dead/".to_owned()),
@@ -856,7 +857,7 @@ fn job_is_kept_until_its_notifications_are_settled() {
         JobRequest::Deadline(id),
         purge(JobState::Failed),
         trim.clone(),
-        JobRequest::Retry(id, AccessScope::Own(OWNER)),
+        JobRequest::Retry(id, AccessScope::Own(OWNER), true),
         purge(JobState::Waiting),
         purge(JobState::Cancelled),
         trim.clone(),
@@ -882,7 +883,7 @@ fn job_of_a_task_is_retried_unless_it_is_a_step() {
     let rejections = [None, Some(task)].map(|run| {
         let spec = JobSpec { task: Some(task), run, ..JobSpec::default() };
         let id = shard.submit(NewJob { spec, is_precancelled: true, ..NewJob::default() }).id;
-        match shard.request(1, JobRequest::Retry(id, AccessScope::Own(OWNER))) {
+        match shard.request(1, JobRequest::Retry(id, AccessScope::Own(OWNER), true)) {
             JobReply::Rejected(rejection) => Some(rejection),
             _ => None,
         }

@@ -42,6 +42,7 @@ impl Shard<'_, '_> {
             // the job is cancelled.
             retries: attempt.map_or(0, |attempt| attempt.attempt.saturating_sub(1)),
             is_partly_undone: false,
+            undone_job: job.may_be_undone().then_some(id),
         };
         job.pending_notifications += 1;
         self.add_notification((job.owner, &job.client), Some(&job.spec.tags), notification, output)

@@ -226,6 +226,7 @@ fn create(rows: &MemoryRows, rng: &mut StdRng, identity: Identity, now_ms: Insta
         client: client("me"),
         policy: 0,
         due_ms,
+        is_delay: false,
         recurrence: (identity == Identity::ScheduleName || rng.random_bool(0.7))
             .then_some(recurrence),
         tags: Some(tags),

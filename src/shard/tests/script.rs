@@ -443,6 +443,7 @@ fn parse_create(id: ItemId, words: &mut Words<'_>) -> Result<Create, String> {
         client: client("me"),
         policy: 0,
         due_ms: words.required("due")?,
+        is_delay: false,
         recurrence: parse_recurrence(words)?,
         tags,
         on_conflict,

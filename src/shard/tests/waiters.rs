@@ -42,6 +42,7 @@ fn notification() -> Request {
         failure: None,
         retries: 0,
         is_partly_undone: false,
+        undone_job: None,
     };
     Request::Notify(Box::new(notification), Default::default())
 }

@@ -22,6 +22,7 @@ impl Driver<'_, '_, '_> {
     pub fn resume(
         &mut self,
         parent_retries: u32,
+        is_forced: bool,
         waiter: Waiter,
         quotas: RunQuotas,
         caller: &ClientId,
@@ -34,7 +35,9 @@ impl Driver<'_, '_, '_> {
             if self.run.phase != Phase::Ended {
                 return Ok(Some(RunRejection::Busy));
             }
-            if let Some(rejection) = self.retry(None, quotas, caller)? {
+            // Otherwise the parent learns from the run's end that its retry must name a step.
+            let may_retry = is_forced || self.run.job_that_blocks_retry().is_none();
+            if may_retry && let Some(rejection) = self.retry(None, quotas, caller)? {
                 return Ok(Some(rejection));
             }
         }

@@ -41,6 +41,9 @@ impl Shard<'_, '_> {
             RunRequest::Prune(id) => {
                 Driver::open(self, id)?.map_or(Ok(()), Driver::prune).map(|()| RunReply::Done)
             }
+            RunRequest::RewindClock(id) => Driver::open(self, id)?
+                .map_or(Ok(()), Driver::rewind_clock)
+                .map(|()| RunReply::Done),
             RunRequest::Keep(id) => {
                 Driver::open(self, id)?.map_or(Ok(()), Driver::keep).map(|()| RunReply::Done)
             }
@@ -69,6 +72,9 @@ impl Shard<'_, '_> {
             }
             RunAction::Cancel(None, reason) => driver.cancel(reason, caller)?,
             RunAction::Pause(paused) => driver.pause(paused, caller),
+            RunAction::Retry(None, _) if let Some(job) = driver.run.job_that_blocks_retry() => {
+                Some(RunRejection::JobMayBeUndone(job))
+            }
             RunAction::Retry(from, quotas) => driver.retry(from, quotas, caller)?,
             RunAction::Resolve(step_ref, wait, result) => {
                 driver.resolve(step_ref, wait, result, caller)?
@@ -81,8 +87,8 @@ impl Shard<'_, '_> {
                 driver.reschedule(due_ms)?;
                 None
             }
-            RunAction::Resume { parent_retries, waiter, quotas } => {
-                driver.resume(parent_retries, waiter, quotas, caller)?
+            RunAction::Resume { parent_retries, is_forced, waiter, quotas } => {
+                driver.resume(parent_retries, is_forced, waiter, quotas, caller)?
             }
             RunAction::Recall { parent_retries, reason } => {
                 driver.recall(parent_retries, reason, caller)?
@@ -238,7 +244,8 @@ impl Driver<'_, '_, '_> {
         }
         let mut rewind = Rewind { from, ..Rewind::default() };
         // Here the request had to name a step, which is no reason to repeat succeeded children.
-        if let Some(step) = from.filter(|_| self.run.partly_undone_child.is_some()) {
+        let needs_step = self.run.partly_undone_child.or(self.run.undone_job).is_some();
+        if let Some(step) = from.filter(|_| needs_step) {
             let row = self.step(step)?;
             let is_unfinished = matches!(row.state, StepState::Failed | StepState::Cancelled);
             rewind.from.take_if(|_| is_unfinished && row.fan_out.is_some());
@@ -256,8 +263,10 @@ impl Driver<'_, '_, '_> {
             stored_bytes,
             parent_retries,
             quotas,
+            is_forced: previous.undone_job.is_some(),
             // A run that was cancelled before its due time still waits for that time.
-            due_ms: self.now_ms.max(previous.due_ms),
+            due_ms: self.now_ms.max(if previous.started_ms == 0 { previous.due_ms } else { 0 }),
+            delay_start_ms: previous.delay_start_ms,
             ..Progress::default()
         };
         if compensation.is_some() {
@@ -269,6 +278,7 @@ impl Driver<'_, '_, '_> {
             self.run.cancelled_by = previous.cancelled_by;
             self.run.ended = previous.ended;
             self.run.partly_undone_child = previous.partly_undone_child;
+            self.run.undone_job = previous.undone_job;
         }
         self.delete(Key::run_output, 0);
         self.record(from.map(StepRef::from), "retried", "", Some(caller));

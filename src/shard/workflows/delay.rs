@@ -44,6 +44,23 @@ impl Driver<'_, '_, '_> {
         }
         self.run.phase = Phase::Scheduled;
         self.run.due_ms = due_ms;
+        self.run.delay_start_ms = 0;
         Ok(())
+    }
+
+    /// After a clock repair, restarts the delay and the timeouts that started in what is now the
+    /// future. The tasks of the run's steps are [moved separately](crate::clock_repair).
+    pub fn rewind_clock(mut self) -> Result<(), StoreError> {
+        let run = &mut self.run;
+        if !run.phase.is_live() {
+            return Ok(());
+        }
+        if run.delay_start_ms > self.now_ms {
+            run.due_ms = self.now_ms + run.due_ms.saturating_sub(run.delay_start_ms);
+            run.delay_start_ms = self.now_ms;
+        }
+        run.started_ms = run.started_ms.min(self.now_ms);
+        run.cleanup_started_ms = run.cleanup_started_ms.min(self.now_ms);
+        self.drive()
     }
 }

@@ -5,9 +5,9 @@
 //! a *follower*, and does not start until that *predecessor* has ended. Only a holder that has not
 //! started can have a predecessor, so a key never has more than one.
 
-use boomerang_core::{InstantMs, ItemId};
+use boomerang_core::ItemId;
 use boomerang_schema::keys::{Key, RowKey};
-use boomerang_schema::rows::workflows::{AppKeyRow, OnConflict, RunSpec, ValueRow};
+use boomerang_schema::rows::workflows::{AppKeyRow, OnConflict, Progress, RunSpec, ValueRow};
 use boomerang_schema::{StoreError, table};
 use boomerang_workflow::StepState;
 use bytes::Bytes;
@@ -70,7 +70,7 @@ impl Driver<'_, '_, '_> {
                 if !holder.run.may_reschedule() || holder.spec.serial != self.spec.serial {
                     return Ok(None);
                 }
-                holder.replace(self.spec.clone(), input.clone(), self.run.due_ms)?;
+                holder.replace(self.spec.clone(), input.clone(), &self.run)?;
                 true
             }
         };
@@ -83,7 +83,7 @@ impl Driver<'_, '_, '_> {
 
     /// Replaces the content and due time of a run that has not started. The run keeps its pause and
     /// any signals that it has received.
-    fn replace(mut self, spec: RunSpec, input: Bytes, due_ms: InstantMs) -> Result<(), StoreError> {
+    fn replace(mut self, spec: RunSpec, input: Bytes, new: &Progress) -> Result<(), StoreError> {
         let old_bytes = self.value(Key::run_input, 0)?.len() + self.spec.tags.bytes();
         self.run.stored_bytes -= old_bytes as u64;
         self.add_stored_bytes(input.len() + spec.tags.bytes());
@@ -96,7 +96,8 @@ impl Driver<'_, '_, '_> {
         self.update_listings(1);
         let client = self.spec.client.clone();
         self.record(None, "replaced", "", Some(&client));
-        self.reschedule(due_ms)?;
+        self.reschedule(new.due_ms)?;
+        self.run.delay_start_ms = new.delay_start_ms;
         self.drive()
     }
 

@@ -123,6 +123,8 @@ pub enum RunRequest {
     Prune(ItemId),
     /// Extends the retention of an expired run whose parent may still resume it.
     Keep(ItemId),
+    /// Adjusts the run's times after a clock repair moved the shard's time back.
+    RewindClock(ItemId),
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -159,7 +161,7 @@ pub enum RunAction {
     /// Changes the due time of a run that has not started.
     Reschedule(InstantMs),
     /// Continues a child run for its retried parent, and makes the parent's step wait for it.
-    Resume { parent_retries: u32, waiter: Waiter, quotas: RunQuotas },
+    Resume { parent_retries: u32, is_forced: bool, waiter: Waiter, quotas: RunQuotas },
     /// Cancels a run for the step or task that has started or resumed it, unless it has ended.
     Recall { parent_retries: u32, reason: String },
 }
@@ -193,6 +195,8 @@ pub enum RunRejection {
     Conflict(&'static str),
     /// This unfinished run holds the key.
     KeyInUse(ItemId),
+    /// The retry must name a step, because this job may be undone.
+    JobMayBeUndone(ItemId),
     /// A limit was reached. Contains the limit and a description of what it counts.
     Limit(u64, &'static str),
 }
@@ -245,6 +249,7 @@ impl RunRequest {
             | Self::Load(id, _)
             | Self::Control(id, ..)
             | Self::Prune(id)
+            | Self::RewindClock(id)
             | Self::Keep(id) => Some(*id),
         }
     }
@@ -269,7 +274,7 @@ impl RunRequest {
             },
             // The start of the run was admitted for all of its chunks.
             Self::Load(..) => false,
-            Self::Delete { .. } | Self::Prune(_) | Self::Keep(_) => false,
+            Self::Delete { .. } | Self::Prune(_) | Self::Keep(_) | Self::RewindClock(_) => false,
         }
     }
 
@@ -286,7 +291,7 @@ impl RunRequest {
             Self::Load(_, step_definitions) => step_definitions.iter().map(charged_bytes).sum(),
             Self::Control(_, _, RunAction::Resolve(_, _, Ok(output))) => output.len(),
             Self::Control(..) | Self::Delete { .. } => STEP_DEFINITION_BYTES_MIN,
-            Self::Find { .. } | Self::Prune(_) | Self::Keep(_) => 0,
+            Self::Find { .. } | Self::Prune(_) | Self::Keep(_) | Self::RewindClock(_) => 0,
         }
     }
 }

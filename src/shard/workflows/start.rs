@@ -146,6 +146,7 @@ impl Shard<'_, '_> {
         let mut progress = Progress {
             skips_finally: is_precancelled,
             due_ms: due.at(self.meta.now_ms),
+            delay_start_ms: due.delay_start(self.meta.now_ms),
             quotas,
             waiter,
             ..Progress::default()

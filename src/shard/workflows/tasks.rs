@@ -14,7 +14,7 @@
 //! It still counts toward the run's `active_steps`.
 
 use boomerang_core::{
-    Callback, Headers, InstantMs, ItemId, Outcome, Policy, Protocol, Retry, Tags,
+    Callback, Due, Headers, InstantMs, ItemId, Outcome, Policy, Protocol, Retry, Tags,
 };
 use boomerang_schema::StoreError;
 use boomerang_schema::keys::Key;
@@ -22,8 +22,8 @@ use boomerang_schema::keys::workflows::StepRef;
 use boomerang_schema::rows::workflows::{
     Delegation, StepRow, StepTask, ValueRow, Wait, WorkflowTaskKind,
 };
-use boomerang_schema::rows::{CursorRow, Payload, TaskKind, TaskRow};
-use boomerang_workflow::{ResolvedWork, Scope, SizeLimit, Step, StepState, Work};
+use boomerang_schema::rows::{CursorRow, Notification, Payload, TaskKind, TaskRow};
+use boomerang_workflow::{OnFailure, ResolvedWork, Scope, SizeLimit, Step, StepState, Work};
 use bytes::Bytes;
 
 use super::TIMED_OUT;
@@ -44,7 +44,7 @@ struct Delivery {
 }
 
 struct StepTimer {
-    due_ms: InstantMs,
+    due: Due,
     /// False for the end of a sleep.
     is_timeout: bool,
 }
@@ -88,15 +88,24 @@ impl Shard<'_, '_> {
         Ok(true)
     }
 
-    /// Records that a compensation has failed in `child`, if a step's `task` has started that run.
-    pub(crate) fn record_partly_undone_child(
+    /// Records what makes a retry of the run unsafe, if `task` has started a step's job or run.
+    pub(crate) fn record_undone_work(
         &mut self,
         task: &TaskRow,
-        child: ItemId,
+        notification: &Notification,
     ) -> Result<(), StoreError> {
-        let Some(step_task) = task.kind.step_task() else { return Ok(()) };
+        let child = notification.is_partly_undone.then_some(notification.target);
+        let has_undone_work = child.or(notification.undone_job).is_some();
+        let Some(step_task) = task.kind.step_task().filter(|_| has_undone_work) else {
+            return Ok(());
+        };
         let Some(mut driver) = Driver::open_for_task(self, step_task.run)? else { return Ok(()) };
-        driver.run.partly_undone_child.get_or_insert(child);
+        driver.run.partly_undone_child = driver.run.partly_undone_child.or(child);
+        // A retry does not repeat a tolerated failure.
+        let step = driver.step_definition(step_task.step_ref.step)?;
+        if step.step.on_failure != OnFailure::Continue {
+            driver.run.undone_job = driver.run.undone_job.or(notification.undone_job);
+        }
         driver.store()
     }
 
@@ -204,12 +213,15 @@ impl Driver<'_, '_, '_> {
             // needed.
             ResolvedWork::Callback { .. } | ResolvedWork::Job { .. } => None,
             ResolvedWork::Sleep { until_ms } => {
-                Some(StepTimer { due_ms: now_ms.max(*until_ms), is_timeout: false })
+                let due = match work.is_sleep_until() && *until_ms > now_ms {
+                    true => Due::At(*until_ms),
+                    false => Due::In(until_ms.saturating_sub(now_ms)),
+                };
+                Some(StepTimer { due, is_timeout: false })
             }
-            _ => work.timeout_ms.map(|timeout_ms| StepTimer {
-                due_ms: now_ms.saturating_add(timeout_ms),
-                is_timeout: true,
-            }),
+            _ => work
+                .timeout_ms
+                .map(|timeout_ms| StepTimer { due: Due::In(timeout_ms), is_timeout: true }),
         };
         let wait = match &resolved {
             ResolvedWork::Signal(_) => Some(Wait::Signal),
@@ -244,12 +256,12 @@ impl Driver<'_, '_, '_> {
         if row.report.is_some() {
             // The result arrived before the step started, so there is nothing to wait for.
             self.worklist.push_back(step_ref);
-        } else if let Some(StepTimer { due_ms, is_timeout }) = timer {
+        } else if let Some(StepTimer { due, is_timeout }) = timer {
             let id = self.new_task_id();
             self.add_timer(
                 id,
                 WorkflowTaskKind::Timer { run: self.id, step_ref, is_timeout },
-                due_ms,
+                due,
             )?;
             row.timer_task = Some(id);
         }
@@ -292,10 +304,11 @@ impl Driver<'_, '_, '_> {
             job_task: row.job_task,
             resumes: row.child_run,
             retries: self.run.retries,
+            is_forced: self.run.is_forced,
             delegation,
             scheduled_for_ms: self.spec.scheduled_for_ms,
         });
-        let task = self.new_task(kind, self.now_ms, callback, retry);
+        let task = self.new_task(kind, Due::In(0), callback, retry);
         let payload = self.shard.add_payload(id, 1, payload);
         self.shard.add(id, &TaskRow { tags, headers, payload, ..task })?;
         row.task = Some(id);
@@ -351,8 +364,10 @@ impl Driver<'_, '_, '_> {
                 ..step_task
             })));
             let cancellation_id = self.new_task_id();
-            self.shard
-                .add(cancellation_id, &TaskRow { kind, first_due_ms: self.now_ms, ..task })?;
+            self.shard.add(
+                cancellation_id,
+                &TaskRow { kind, first_due_ms: self.now_ms, delay_start_ms: self.now_ms, ..task },
+            )?;
         }
         Ok(())
     }
@@ -370,7 +385,7 @@ impl Driver<'_, '_, '_> {
                 self.shard.advance(id, &task, &cursor, first_attempt(due_ms, 0))
             }
             (Some((task, cursor)), None) => self.shard.remove(id, &task, &cursor),
-            (None, Some(due_ms)) => self.add_timer(id, WorkflowTaskKind::Continue, due_ms),
+            (None, Some(due_ms)) => self.add_timer(id, WorkflowTaskKind::Continue, Due::At(due_ms)),
             (None, None) => Ok(()),
         }
     }
@@ -387,7 +402,7 @@ impl Driver<'_, '_, '_> {
     fn new_task(
         &mut self,
         kind: WorkflowTaskKind,
-        due_ms: InstantMs,
+        due: Due,
         callback: Callback,
         retry: Retry,
     ) -> TaskRow {
@@ -396,16 +411,20 @@ impl Driver<'_, '_, '_> {
         let payload = Payload::Inline(Bytes::new());
         let task =
             self.shard.plain_task(self.spec.owner, self.spec.client.clone(), kind, policy, payload);
-        TaskRow { first_due_ms: due_ms, ..task }
+        TaskRow {
+            first_due_ms: due.at(self.now_ms),
+            delay_start_ms: due.delay_start(self.now_ms),
+            ..task
+        }
     }
 
     fn add_timer(
         &mut self,
         id: ItemId,
         kind: WorkflowTaskKind,
-        due_ms: InstantMs,
+        due: Due,
     ) -> Result<(), StoreError> {
-        let task = self.new_task(kind, due_ms, Callback::client_default(), Retry::default());
+        let task = self.new_task(kind, due, Callback::client_default(), Retry::default());
         self.shard.add(id, &task)
     }
 }

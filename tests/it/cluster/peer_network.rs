@@ -292,6 +292,7 @@ fn create_task_command(number: u64, payload_bytes: usize) -> Command {
     let callback = Callback::new(Protocol::Tcp, "127.0.0.1:1").unwrap();
     let policy = Policy { callback, retry: Retry::default(), dead_letter: None };
     let create = Create {
+        is_delay: false,
         id: ItemId::new(1_700_000_000_000 + number, Slot(0), sequence),
         owner: Owner::default(),
         client: "test".parse::<ClientId>().unwrap(),

@@ -218,10 +218,9 @@ Examples:
                       are late by the same amount. This command resets each shard's time to its \
                       current leader's clock. First fix the clocks and restart the affected \
                       nodes, because a running node follows a backward clock change only \
-                      slowly. Recurring tasks and schedules continue from the current \
-                      time.\n\nOther effects of the skew are not undone. One-time tasks \
-                      created during the skew keep their due times (find them with 'task list' \
-                      and reschedule them with 'task update'), and early deliveries cannot be \
+                      slowly. Recurring tasks and schedules continue from the current time. \
+                      Delays, sleeps and timeouts that began during the skew start \
+                      again.\n\nEarly deliveries cannot be \
                       recalled. Tasks that may have been dispatched early, with no recorded \
                       outcome, are delivered again when due. Idempotency keys, history and dead \
                       letters from that period are retained longer than usual.",

@@ -143,6 +143,9 @@ pub struct BulkArgs {
     /// Skip the confirmation prompt for a change by filter
     #[arg(long)]
     pub yes: bool,
+    /// Only `job retry` has this flag.
+    #[arg(skip)]
+    pub force: bool,
 }
 
 impl BulkArgs {

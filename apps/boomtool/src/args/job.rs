@@ -163,7 +163,13 @@ Examples:
   boomtool job retry key:order-17 --queue mail
   boomtool job retry --queue mail --error SMTP --failed-after 1h --yes
   boomtool job retry --state retrying --concurrency-key customer-17 --yes")]
-    Retry(Box<JobSelection>),
+    Retry {
+        #[command(flatten)]
+        selection: Box<JobSelection>,
+        /// Retry a job even if a failure handler or later steps may have undone its stored steps
+        #[arg(long)]
+        force: bool,
+    },
 }
 
 /// One job, selected by ID or by key.

@@ -7,13 +7,14 @@
 pub mod display;
 mod logs;
 
+use super::args::item::BulkArgs;
 use super::args::job::{Create, JobCommand, JobSelection};
 use super::bulk::{self, ItemResult};
 use super::display::{created_text, text_block};
 use super::output::note;
 use super::{Context, ToolError, payload};
 use boomerang_client::Client;
-use boomerang_client::api::{JobChange, JobSignal, Payload};
+use boomerang_client::api::{JobChange, JobRetry, JobSignal, Payload};
 use boomerang_model::convert::job_reference;
 use boomerang_wire::proto::bulk_change::Action;
 use boomerang_wire::proto::start_bulk_change_request::Filter;
@@ -78,8 +79,12 @@ pub(super) async fn run(command: JobCommand, context: &Context) -> Result<(), To
             let rescheduled = client.update_job(&job.reference()?, change).await?;
             ItemResult::rescheduled(rescheduled).print(&job.id, context)
         }
-        JobCommand::Cancel(selection) => change(client, *selection, Action::Cancel, context).await,
-        JobCommand::Retry(selection) => change(client, *selection, Action::Retry, context).await,
+        JobCommand::Cancel(selection) => {
+            change(client, *selection, Action::Cancel, false, context).await
+        }
+        JobCommand::Retry { selection, force } => {
+            change(client, *selection, Action::Retry, force, context).await
+        }
     }
 }
 
@@ -108,6 +113,7 @@ async fn change(
     client: &Client,
     JobSelection { ids, bulk: args, filter }: JobSelection,
     action: Action,
+    force: bool,
     context: &Context,
 ) -> Result<(), ToolError> {
     let mut filter = filter.into_filter();
@@ -115,12 +121,14 @@ async fn change(
     let queue = filter.queue.take_if(|_| !ids.is_empty());
     let filter = filter.into_message();
     if args.selects_by_filter(!ids.is_empty(), filter != Default::default())? {
+        let args = BulkArgs { force, ..args };
         return bulk::change_matching(client, action, Filter::Jobs(filter), args, context).await;
     }
     let change_one = async |id: &str| {
         let id = job_reference(id.to_owned(), queue.as_deref())?;
         if action == Action::Retry {
-            return Ok(ItemResult::success("retried", "retried", client.retry_job(&id).await?));
+            let retried = client.retry_job(&id, JobRetry { force }).await?;
+            return Ok(ItemResult::success("retried", "retried", retried));
         }
         let cancelled = client.cancel_job(&id).await?;
         let text = match cancelled.in_flight {

@@ -558,6 +558,9 @@ pub struct Job {
     pub claim: u32,
     /// The number of jobs above this one: 0 without a `parent`, 1 for a child, and so on.
     pub depth: u32,
+    /// Whether a failure handler, or a step after a failure, may have undone steps that a retry
+    /// would skip. A retry then needs `force`.
+    pub may_be_undone: bool,
     /// Most recent progress reported by a heartbeat of any attempt.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<Value>)]
@@ -621,6 +624,7 @@ impl Job {
             failure_of: message.failure_of.map(FailedJob::from),
             claim: message.claim,
             depth: message.depth,
+            may_be_undone: message.may_be_undone,
             progress: Default::default(),
             progress_base64: Default::default(),
             last_attempt: Default::default(),
@@ -1401,6 +1405,22 @@ impl From<proto::CancelJobResponse> for JobCancelled {
             state: JobState::from_number(message.state).unwrap_or_default(),
             in_flight: message.in_flight,
         }
+    }
+}
+
+/// Options for retrying a job.
+#[derive(Debug, Clone, Default, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[schema(example = json!({"force": true}))]
+pub struct JobRetry {
+    /// Retries the job even if it has `may_be_undone`.
+    #[serde(default)]
+    pub force: bool,
+}
+
+impl JobRetry {
+    pub fn into_message(self) -> proto::RetryJobRequest {
+        proto::RetryJobRequest { force: self.force, ..Default::default() }
     }
 }
 

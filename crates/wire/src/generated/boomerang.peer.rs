@@ -1221,6 +1221,9 @@ pub struct PlaceRunRequest {
     /// has found by its idempotency key.
     #[prost(uint32, tag = "22")]
     pub parent_retries: u32,
+    /// Whether the parent's last retry may resume jobs whose steps may be undone.
+    #[prost(bool, tag = "30")]
+    pub is_forced: bool,
     /// As in `CreateRunRequest`.
     #[prost(string, tag = "90")]
     pub traceparent: ::prost::alloc::string::String,

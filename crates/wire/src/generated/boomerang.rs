@@ -2243,6 +2243,9 @@ pub struct StartBulkChangeRequest {
     /// that change is retained.
     #[prost(string, tag = "5")]
     pub idempotency_key: ::prost::alloc::string::String,
+    /// In a retry of jobs, includes those that have `may_be_undone`.
+    #[prost(bool, tag = "9")]
+    pub force: bool,
     /// Selects the items. Its `limit` and `next_token` are ignored. If absent, it is an empty filter
     /// of tasks.
     #[prost(oneof = "start_bulk_change_request::Filter", tags = "2, 6, 7, 8")]
@@ -6281,6 +6284,10 @@ pub struct Job {
     /// The number of jobs above this one: 0 without a `parent`, 1 for a child, and so on.
     #[prost(uint32, tag = "42")]
     pub depth: u32,
+    /// Whether a failure handler, or a step after a failure, may have undone steps that a retry would
+    /// skip. A retry then needs `force`.
+    #[prost(bool, tag = "43")]
+    pub may_be_undone: bool,
 }
 /// Nested message and enum types in `Job`.
 pub mod job {
@@ -6802,13 +6809,16 @@ pub struct CancelJobResponse {
 pub struct RetryJobRequest {
     #[prost(string, tag = "1")]
     pub job_id: ::prost::alloc::string::String,
+    /// Retries the job even if it has `may_be_undone`.
+    #[prost(bool, tag = "2")]
+    pub force: bool,
 }
 /// The result of a `RetryJobRequest`.
 #[allow(clippy::all)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RetryJobResponse {
     /// `CONFLICT` if the job has not started, is running or has succeeded, if another job now holds
-    /// its key, or if it has finished and belongs to a workflow step.
+    /// its key, if it has finished and belongs to a workflow step, or if it needs `force`.
     #[prost(enumeration = "Status", tag = "1")]
     pub status: i32,
     #[prost(string, tag = "2")]

@@ -619,14 +619,16 @@ class Boomerang:
         path = resource_path("jobs", id, "/cancel")
         return Cancelled.of(self._request("POST", path, query={"queue": queue}))
 
-    def retry_job(self, id: str, *, queue: str | None = None) -> Retried:
+    def retry_job(self, id: str, *, queue: str | None = None, force: bool = False) -> Retried:
         """Makes a job due now. A failed or cancelled job gets all its attempts again.
 
         A `retrying` job skips its backoff. Raises `Conflict` if the job is in any other state.
+
+        force: retry the job even if it has `may_be_undone`.
         """
-        return Retried.of(
-            self._request("POST", resource_path("jobs", id, "/retry"), query={"queue": queue})
-        )
+        path = resource_path("jobs", id, "/retry")
+        body = {"force": True} if force else None
+        return Retried.of(self._request("POST", path, body, query={"queue": queue}))
 
     def cancel_jobs(
         self, filter: JobFilter = {}, *, all: bool = False, dry_run: bool = False, wait: bool = True
@@ -636,11 +638,17 @@ class Boomerang:
         return self._bulk("/v1/jobs/cancel", filter, all, dry_run, wait)
 
     def retry_jobs(
-        self, filter: JobFilter = {}, *, all: bool = False, dry_run: bool = False, wait: bool = True
+        self,
+        filter: JobFilter = {},
+        *,
+        all: bool = False,
+        dry_run: bool = False,
+        wait: bool = True,
+        force: bool = False,
     ) -> BulkChange:
-        """Retries the matching jobs. See `cancel_tasks` for the options."""
+        """Retries the matching jobs. See `cancel_tasks` and `retry_job` for the options."""
         check_options(filter, JobFilter)
-        return self._bulk("/v1/jobs/retry", filter, all, dry_run, wait)
+        return self._bulk("/v1/jobs/retry", filter, all, dry_run, wait, force)
 
     def read_job_log(
         self,
@@ -953,12 +961,20 @@ class Boomerang:
         return parse_timestamp(response["now"])
 
     def _bulk(
-        self, path: str, filter: Mapping[str, Any], all: bool, dry_run: bool, wait: bool
+        self,
+        path: str,
+        filter: Mapping[str, Any],
+        all: bool,
+        dry_run: bool,
+        wait: bool,
+        force: bool = False,
     ) -> BulkChange:
         wire = _requests.filter_to_wire(filter)
         if isinstance(wire.get("label"), str):
             wire["label"] = [wire["label"]]
         body = {"filter": wire, "all": all, "dry_run": dry_run}
+        if force:
+            body["force"] = True
         headers = {"Idempotency-Key": str(uuid.uuid4())}
         change = BulkChange.of(self._request("POST", path, body, headers=headers, idempotent=True))
         while wait and change.state == "running":

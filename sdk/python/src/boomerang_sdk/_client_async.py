@@ -642,14 +642,16 @@ class AsyncBoomerang:
         path = resource_path("jobs", id, "/cancel")
         return Cancelled.of(await self._request("POST", path, query={"queue": queue}))
 
-    async def retry_job(self, id: str, *, queue: str | None = None) -> Retried:
+    async def retry_job(self, id: str, *, queue: str | None = None, force: bool = False) -> Retried:
         """Makes a job due now. A failed or cancelled job gets all its attempts again.
 
         A `retrying` job skips its backoff. Raises `Conflict` if the job is in any other state.
+
+        force: retry the job even if it has `may_be_undone`.
         """
-        return Retried.of(
-            await self._request("POST", resource_path("jobs", id, "/retry"), query={"queue": queue})
-        )
+        path = resource_path("jobs", id, "/retry")
+        body = {"force": True} if force else None
+        return Retried.of(await self._request("POST", path, body, query={"queue": queue}))
 
     async def cancel_jobs(
         self, filter: JobFilter = {}, *, all: bool = False, dry_run: bool = False, wait: bool = True
@@ -659,11 +661,17 @@ class AsyncBoomerang:
         return await self._bulk("/v1/jobs/cancel", filter, all, dry_run, wait)
 
     async def retry_jobs(
-        self, filter: JobFilter = {}, *, all: bool = False, dry_run: bool = False, wait: bool = True
+        self,
+        filter: JobFilter = {},
+        *,
+        all: bool = False,
+        dry_run: bool = False,
+        wait: bool = True,
+        force: bool = False,
     ) -> BulkChange:
-        """Retries the matching jobs. See `cancel_tasks` for the options."""
+        """Retries the matching jobs. See `cancel_tasks` and `retry_job` for the options."""
         check_options(filter, JobFilter)
-        return await self._bulk("/v1/jobs/retry", filter, all, dry_run, wait)
+        return await self._bulk("/v1/jobs/retry", filter, all, dry_run, wait, force)
 
     async def read_job_log(
         self,
@@ -990,12 +998,20 @@ class AsyncBoomerang:
         return parse_timestamp(response["now"])
 
     async def _bulk(
-        self, path: str, filter: Mapping[str, Any], all: bool, dry_run: bool, wait: bool
+        self,
+        path: str,
+        filter: Mapping[str, Any],
+        all: bool,
+        dry_run: bool,
+        wait: bool,
+        force: bool = False,
     ) -> BulkChange:
         wire = _requests.filter_to_wire(filter)
         if isinstance(wire.get("label"), str):
             wire["label"] = [wire["label"]]
         body = {"filter": wire, "all": all, "dry_run": dry_run}
+        if force:
+            body["force"] = True
         headers = {"Idempotency-Key": str(uuid.uuid4())}
         change = BulkChange.of(
             await self._request("POST", path, body, headers=headers, idempotent=True)

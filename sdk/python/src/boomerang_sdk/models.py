@@ -2437,6 +2437,10 @@ class Job:
     """How often workers have claimed the job. Unlike `attempt`, it also grows after a release."""
     depth: int
     """The number of jobs above this one: 0 without a `parent`, 1 for a child, and so on."""
+    may_be_undone: bool
+    """Whether a failure handler, or a step after a failure, may have undone steps that a retry
+    would skip. A retry then needs `force`.
+    """
     progress: Any
     """Most recent progress reported by a heartbeat of any attempt. A string, bytes or any JSON
     value.
@@ -2517,6 +2521,7 @@ class Job:
                 else FailedJob.of(wire["failure_of"]),
                 "claim": wire["claim"],
                 "depth": wire["depth"],
+                "may_be_undone": wire["may_be_undone"],
                 "progress": decode_field(wire, "progress"),
                 "last_attempt": None
                 if wire.get("last_attempt") is None

@@ -128,6 +128,7 @@ fn every_request() -> Vec<Request> {
     ];
     let outcomes = [Outcome::Acknowledged, Outcome::Failed(failure)];
     let change = Change {
+        is_delay: false,
         due_ms: Some(5),
         payload: Some(payload.clone()),
         callback: Some(policy().callback),
@@ -142,6 +143,7 @@ fn every_request() -> Vec<Request> {
             client,
             policy: 0,
             due_ms: 5,
+            is_delay: false,
             recurrence: Some(Recurrence::every(9)),
             tags: Some(Tags::new("nightly", [("env".into(), "test".into())]).unwrap()),
             idempotency: Some(Idempotency { hash, expires_ms: 50, request_hash: Some([8; 8]) }),
@@ -425,6 +427,7 @@ fn bulk_changes() -> BulkRow {
     let change = |(action, state)| BulkChange {
         number: 1,
         spec: BulkSpec {
+            force: false,
             action,
             resource: BulkResource::Tasks,
             filter: "filter".into(),
@@ -504,6 +507,7 @@ pub fn fill(store: &Store) {
             policy: policy().id(),
             url_path: "/orders/17".into(),
             policy_bytes: policy().bytes(),
+            delay_start_ms: 0,
             expires_after_ms: 0,
             first_due_ms: 5,
             first_occurrence: 0,

@@ -134,6 +134,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = endpoints![
 #[cfg(test)]
 pub(super) const WITH_OPTIONAL_BODY: &[&str] = &[
     "replay_dead_letter",
+    "retry_job",
     "signal_job",
     "cancel_run",
     "retry_run",
@@ -939,15 +940,17 @@ async fn cancel_job(
 #[endpoint(
     post, path = "/v1/jobs/{id}/retry", tag = "jobs",
     params(JobPath, JobQuery),
+    request_body = JobRetry,
     responses((status = 200, description = "The job is due immediately", body = JobRetried))
 )]
 async fn retry_job(
     caller: HttpCaller,
     Path(job_path): Path<JobPath>,
     query: QueryString,
+    OptionalJson(job_retry): OptionalJson<JobRetry>,
 ) -> Result<Response, Failure> {
     let job_query: JobQuery = query.parse()?;
-    let mut request = proto::RetryJobRequest::default();
+    let mut request = job_retry.into_message();
     request.job_id = job_path.id;
     request.job_id = convert::job_reference(request.job_id, job_query.queue)?;
     let response = caller.call(request).await?;

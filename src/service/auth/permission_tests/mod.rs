@@ -179,7 +179,7 @@ fn table() -> Vec<Row> {
         "VOP-AG VO--AG ------" Shows JobLog: ReadJobLogRequest { job_id: x.id() };
         "--P-AG --P-AG ------" Changes EmptyQueue: CreateJobsRequest { queue: x.name(), jobs: vec![x.job()] };
         "-OP-AG -O--AG ------" Changes Job: CancelJobRequest { job_id: x.id() };
-        "-OP-AG -O--AG ------" Changes CancelledJob: RetryJobRequest { job_id: x.id() };
+        "-OP-AG -O--AG ------" Changes CancelledJob: RetryJobRequest { job_id: x.id(), force: false };
         "-OP-AG -O--AG ------" Changes Job:
             UpdateJobRequest { job_id: x.id(), delay_ms: Some(86_400_000) };
         "--P-AG ----AG ------" Changes Job: UpdateJobRequest { job_id: x.id(), payload: Some("new".into()) };

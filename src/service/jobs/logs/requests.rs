@@ -113,12 +113,19 @@ pub(crate) async fn read(
     crate::jobs::wait_duration(request.wait_ms)?;
     // Any node can serve this request, so the job lookup must not redirect the client to the job's
     // leader. An internal session is never redirected.
+    let caller_session = session;
     let session = Arc::new(Session::internal(session.caller.clone(), None, session.limits));
     request.job_id =
         Box::pin(keys::resolve(&service.node, &session, request.job_id, KeyTarget::Latest)).await?;
-    let deadline = Instant::now() + Duration::from_millis(request.wait_ms);
+    let received_at = Instant::now();
+    let deadline = received_at + Duration::from_millis(request.wait_ms);
     loop {
         let (response, log) = read_once(service, &session, &request).await?;
+        if crate::jobs::was_revoked_since(service, caller_session, received_at) {
+            let text =
+                "the client or its API key has changed during the request; authenticate again";
+            return Err(Problem::new(Code::SessionExpired, text));
+        }
         let wait = deadline.saturating_duration_since(Instant::now()).min(POLL_INTERVAL);
         if response.ended || !response.chunks.is_empty() || wait.is_zero() {
             return Ok(response);
@@ -387,6 +394,35 @@ mod tests {
             started.elapsed() < 3 * POLL_INTERVAL,
             "the reader should return soon after the attempt ends"
         );
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn waiting_reader_gets_no_data_after_its_client_is_removed() {
+        let job = RunningJob::start().await;
+        let node = &job.test_node;
+        let client_id = || "mallory".to_owned();
+        let register = proto::ClientRegistrationRequest {
+            client_id: client_id(),
+            password: "a long password".into(),
+            roles: vec!["viewer".into()],
+            ..Default::default()
+        };
+        node.call(&node.admin(), register).await.unwrap();
+        let row = node.node.directory.client(&client_id().parse().unwrap()).unwrap().unwrap();
+        let session = Arc::into_inner(node.session_of("mallory")).unwrap();
+        let fingerprint = crate::auth::fingerprint::Fingerprint::of(&row);
+        let session = Arc::new(session.opened_with(Some(fingerprint), None));
+        let read =
+            ReadJobLogRequest { job_id: job.job_id.clone(), wait_ms: 9_000, ..Default::default() };
+        let remove_and_append = async {
+            tokio::time::sleep(Duration::from_secs(5)).await;
+            let remove =
+                proto::ClientDeregistrationRequest { client_id: client_id(), ..Default::default() };
+            node.call(&node.admin(), remove).await.unwrap();
+            job.append(0, "secret").await;
+        };
+        let (response, ()) = tokio::join!(node.call(&session, read), remove_and_append);
+        assert_eq!(response.unwrap_err().code, Code::SessionExpired);
     }
 
     #[tokio::test(start_paused = true)]

@@ -91,7 +91,7 @@ async fn list_names(fixture: &Fixture, request: ListJobsRequest) -> String {
 }
 
 async fn retry(fixture: &Fixture, job_id: &str) -> Result<RetryJobResponse, Problem> {
-    let request = RetryJobRequest { job_id: job_id.into() };
+    let request = RetryJobRequest { job_id: job_id.into(), force: false };
     fixture.test_node.call(&fixture.test_node.client(), request).await
 }
 

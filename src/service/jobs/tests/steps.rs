@@ -129,7 +129,7 @@ impl Fixture {
     }
 
     async fn replay_job(&self, job_id: &str) -> Result<RetryJobResponse, Problem> {
-        let request = RetryJobRequest { job_id: job_id.into() };
+        let request = RetryJobRequest { job_id: job_id.into(), force: false };
         self.test_node.call(&self.test_node.client(), request).await
     }
 
@@ -568,6 +568,41 @@ async fn late_branch_wakes_the_job_once_per_longer_wait() {
     fixture.assert_nothing_to_claim().await;
     report_late(&second, HOUR_MS).await;
     assert_eq!(fixture.claim_one().await.linger_ms, 60_000);
+}
+
+#[tokio::test(start_paused = true)]
+async fn retry_of_a_parent_needs_force_if_it_would_resume_an_undone_child() {
+    for has_fallback in [false, true] {
+        let fixture = start(settings()).await;
+        let parents = fixture.create_queue_in(REMOTE_SHARD).await;
+        let client = fixture.test_node.client();
+        fixture.submit_as(&client, &parents, [with_attempts("parent", 1)]).await;
+        let [parent] = fixture.claim_from(&parents).await;
+        let child = NewJob { failure_handler: "refund".into(), ..with_attempts("child", 1) };
+        let input = Some(JobInput { handler: "pay".into(), ..Default::default() });
+        let pay = call("q", NewJob { input, ..child });
+        fixture.suspend(&parent, [pay.clone()]).await;
+        let child = fixture.claim_one().await;
+        fixture.record_one(&child, run("charge", "1")).await;
+        fixture.finish(&child, Outcome::Fail).await.unwrap();
+        let [parent] = fixture.claim_from(&parents).await;
+        if has_fallback {
+            fixture.record_one(&parent, run("invoice", "1")).await;
+        }
+        fixture.finish(&parent, Outcome::Fail).await.unwrap();
+
+        let reply = fixture.replay_job(id(&parent)).await;
+        assert_eq!(reply.is_ok(), has_fallback, "{reply:?}");
+        if let Err(problem) = reply {
+            assert_problem("undone child", &problem, Code::Conflict, "`force`");
+            let retry = RetryJobRequest { job_id: id(&parent).into(), force: true };
+            fixture.test_node.call(&client, retry).await.unwrap();
+            let [parent] = fixture.claim_from(&parents).await;
+            fixture.suspend(&parent, [pay]).await;
+            sleep(SECOND).await;
+            assert_eq!(id(&fixture.claim_one().await), id(&child));
+        }
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -256,6 +256,50 @@ async fn compensation_waits_for_the_failure_handler_of_a_job() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn retry_must_name_a_step_to_resume_an_undone_job() {
+    let pay = json!({"id": "pay", "queue": "q", "handler": "a", "failure_handler": "refund"});
+    for step in [pay.clone(), json!({"id": "pay", "workflow": "inner", "for_each": 1})] {
+        for is_cancelled in [false, true] {
+            let fixture = start_node().await;
+            put(&fixture, "inner", json!({"steps": [pay]})).await;
+            let run_id = put_and_start(&fixture, json!({"steps": [step]})).await;
+            let lease = claim(&fixture).await;
+            let kind = proto::job_step::Kind::Run.into();
+            let record = proto::RecordJobStepsRequest {
+                job_id: lease.job.as_ref().unwrap().job_id.clone(),
+                token: lease.token.clone(),
+                steps: vec![proto::NewJobStep {
+                    kind,
+                    name: "charge".into(),
+                    ..Default::default()
+                }],
+            };
+            fixture.call(&fixture.admin(), record).await.unwrap();
+            if is_cancelled {
+                fixture.call(&fixture.client(), cancel_request(&run_id, "")).await.unwrap();
+                tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+            }
+            let job_id = finish(&fixture, lease, Outcome::Fail).await;
+            finish(&fixture, claim(&fixture).await, Outcome::Complete).await;
+            wait_for_end(&fixture, &run_id).await;
+
+            let retry =
+                |step: &str| proto::RetryRunRequest { run_id: run_id.clone(), step: step.into() };
+            if is_cancelled {
+                // The run has not waited for its job, and learns of its state by trying to resume it.
+                fixture.call(&fixture.client(), retry("")).await.unwrap();
+                assert_eq!(wait_for_end(&fixture, &run_id).await.state(), State::Failed);
+            }
+            let problem = fixture.expect_rejection(&fixture.client(), retry("")).await;
+            assert_problem("no step", &problem, Code::Conflict, &job_id);
+            fixture.call(&fixture.client(), retry("pay")).await.unwrap();
+            assert_eq!(finish(&fixture, claim(&fixture).await, Outcome::Complete).await, job_id);
+            assert_eq!(wait_for_end(&fixture, &run_id).await.state(), State::Succeeded);
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn run_does_not_wait_for_the_failure_handler_of_a_job_that_never_started() {
     let fixture = start_node().await;
     let step = json!({
@@ -349,7 +393,7 @@ async fn step_shows_its_jobs_attempt_error_and_next_retry() {
     let for_starter = steps(&fixture, &run_id).await.remove(0).waiting_on.unwrap();
     assert_eq!((for_starter.until_ms, &*for_starter.message), (job.due_ms, ""));
 
-    let retry = proto::RetryJobRequest { job_id: step.job_id };
+    let retry = proto::RetryJobRequest { job_id: step.job_id, force: false };
     fixture.call(&fixture.admin(), retry).await.unwrap();
     claim(&fixture).await;
     let step = steps(&fixture, &run_id).await.remove(0);

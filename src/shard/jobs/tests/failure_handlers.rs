@@ -31,7 +31,9 @@ fn failure_handlers_overlap_no_retry_and_no_next_job() {
             let request = match (rng.random_range(0..10), job.state, shard.leases.choose(rng)) {
                 (0, ..) => submission(keyed_job(key), 0),
                 (1..3, _, Some(lease)) => finish(*lease, Report::FailPermanently),
-                (_, JobState::Failed | JobState::Cancelled, _) => JobRequest::Retry(*id, scope),
+                (_, JobState::Failed | JobState::Cancelled, _) => {
+                    JobRequest::Retry(*id, scope, true)
+                }
                 (3..7, ..) if job.spec.failure_of.is_none() => {
                     JobRequest::Cancel(*id, scope, client())
                 }
@@ -53,7 +55,7 @@ fn retry_of_a_cancelled_job_keeps_its_snooze() {
     shard.request(1, JobRequest::Finish(lease, Finish { delay_ms: Some(9_000), ..release }));
     let due_ms = shard.jobs()[&id].due_ms;
     shard.request(1, JobRequest::Cancel(id, AccessScope::Own(OWNER), client()));
-    shard.request(1, JobRequest::Retry(id, AccessScope::Own(OWNER)));
+    shard.request(1, JobRequest::Retry(id, AccessScope::Own(OWNER), true));
     assert_eq!(shard.jobs()[&id].due_ms, due_ms);
 }
 
@@ -74,7 +76,7 @@ fn job_is_not_retried_after_a_newer_one_with_its_key() {
             shard.request(1, purge);
         }
         shard.check_indexes();
-        let mut retry = |id| shard.request(1, JobRequest::Retry(id, scope));
+        let mut retry = |id| shard.request(1, JobRequest::Retry(id, scope, true));
         assert_eq!(retry(old), JobReply::Rejected(JobRejection::Superseded(new)));
         assert_eq!(retry(handler), JobReply::Rejected(JobRejection::FailureIsGone(old)));
         assert_eq!(matches!(retry(new), JobReply::Job { .. }), !is_purged);

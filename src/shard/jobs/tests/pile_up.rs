@@ -79,7 +79,7 @@ fn job_request(rows: &MemoryRows, rng: &mut StdRng, kind: usize, now_ms: u64) ->
     match (kind, lease) {
         // A worker's request needs a lease, and that needs a waiting job.
         (0..6, None) if matches!(job.state, JobState::Failed | JobState::Cancelled) => {
-            JobRequest::Retry(id, scope)
+            JobRequest::Retry(id, scope, true)
         }
         (0..6, None) if job.state == JobState::Waiting => JobRequest::Claim(ClaimJobs {
             partition: partition(),
@@ -131,9 +131,10 @@ fn job_request(rows: &MemoryRows, rng: &mut StdRng, kind: usize, now_ms: u64) ->
             let due = Some(extreme_due(rng, now_ms));
             JobRequest::Update(id, scope, JobChange { due, ..flow_control::random_change(rng) })
         }
-        (8, _) => {
-            pick(rng, &[JobRequest::Cancel(id, scope, client()), JobRequest::Retry(id, scope)])
-        }
+        (8, _) => pick(
+            rng,
+            &[JobRequest::Cancel(id, scope, client()), JobRequest::Retry(id, scope, true)],
+        ),
         (9, _) => pick(rng, &[JobRequest::Deadline(id), JobRequest::RewindClock(id)]),
         (10, _) => flow_control::random_key_request(rng),
         (11, _) => {

@@ -357,6 +357,7 @@ fn child_request(replays: u32, is_cancellation: bool) -> NewJob {
     let task = ItemId::new(1, Slot(1), 2 + u64::from(replays));
     let waiter = Waiter { task, occurrence: 0, attempt: 1, dispatched_ms: 1 };
     let parent = ParentCall {
+        is_forced: false,
         job,
         step: 0,
         first_job_hash: 0,
@@ -446,7 +447,7 @@ fn reopened(recorded: &[(&str, StepAction)]) -> String {
         shard.request(1, JobRequest::RecordSteps(shard.leases[0], steps));
     }
     shard.request(1, finish(shard.leases[0], Report::FailPermanently));
-    shard.request(1, JobRequest::Retry(id, AccessScope::Own(OWNER)));
+    shard.request(1, JobRequest::Retry(id, AccessScope::Own(OWNER), true));
     let entries = shard.jobs()[&id].steps.clone().unwrap().entries;
     let rows = shard.step_rows().into_values().zip(entries);
     rows.filter(|(_, entry)| entry.is_open()).map(|(row, _)| row.name).collect()
@@ -462,6 +463,41 @@ fn replay_reopens_only_the_failures_that_ended_the_job() {
     assert_eq!(reopened(&[("a", final_failure()), ("b", run()), ("a", final_failure())]), "a");
     boomerang_faults::on_this_thread(&[Fault::ReopenSurvivedFailure]);
     assert_eq!(reopened(&fallback), "ac");
+}
+
+#[test]
+fn retry_needs_force_if_a_step_may_be_undone() {
+    let step = |name| step(name, if name == "fail" { fail(Some(1)) } else { run() });
+    for (names, failure_handler, needs_force) in [
+        (&["charge", "fail", "fail"][..], "", false),
+        (&["charge", "fail", "refund", "fail"], "", true),
+        (&["fail", "notify", "fail"], "", false),
+        // The failure stays, so the retry does not get past it.
+        (&["charge", "fail", "refund"], "", false),
+        (&["charge", "fail"], "refund", true),
+        (&["fail"], "notify", false),
+    ] {
+        let mut shard = TestShard::default();
+        let failure_handler = failure_handler.to_owned();
+        let spec = JobSpec { lease_ms: 20_000, failure_handler, ..JobSpec::default() };
+        let id = shard.submit(NewJob { spec, ..NewJob::default() }).id;
+        let lease = shard.lease(id);
+        for name in names {
+            shard.request(1, JobRequest::RecordSteps(lease, vec![step(name)]));
+        }
+        shard.request(1, finish(lease, Report::FailPermanently));
+        let mut retry =
+            |force| shard.request(1, JobRequest::Retry(id, AccessScope::Own(OWNER), force));
+        let is_rejected = retry(false) == JobReply::Rejected(JobRejection::MayBeUndone);
+        assert_eq!(is_rejected, needs_force, "{names:?}");
+        if is_rejected {
+            assert!(matches!(retry(true), JobReply::Job { .. }), "{names:?}");
+        }
+        // The operator has answered for this failure.
+        shard.request(1, JobRequest::Cancel(id, AccessScope::Own(OWNER), client()));
+        let entries = shard.jobs()[&id].steps.clone().unwrap().entries;
+        assert!(entries.iter().all(|entry| !entry.may_follow_undo), "{names:?}");
+    }
 }
 
 #[test]

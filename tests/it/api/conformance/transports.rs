@@ -242,7 +242,7 @@ async fn protobuf(api: &Api, operation: Operation<'_>) -> Outcome {
             to_json::<model::TaskRetried, _>(call(api, request).await?)
         }
         (Operation::Retry(id), Kind::Jobs) => {
-            let request = proto::RetryJobRequest { job_id: reference(id) };
+            let request = proto::RetryJobRequest { job_id: reference(id), force: false };
             to_json::<model::JobRetried, _>(call(api, request).await?)
         }
         (Operation::Retry(id), Kind::Runs) => {

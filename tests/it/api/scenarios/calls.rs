@@ -250,7 +250,7 @@ calls! {
         client.update_job(&args.id(), change).await?
     },
     "cancel_job" => client.cancel_job(&args.id()).await?,
-    "retry_job" => client.retry_job(&args.id()).await?,
+    "retry_job" => client.retry_job(&args.id(), Default::default()).await?,
     "read_job_log" => {
         let log = client.read_job_log(&args.id(), args.get("claim"), args.flag("follow")).await?;
         log.all().await?

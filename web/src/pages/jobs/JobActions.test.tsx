@@ -1,4 +1,4 @@
-import { screen } from "@testing-library/react";
+import { fireEvent, screen } from "@testing-library/react";
 import { expect, test } from "vitest";
 import type { Api } from "../../api/types";
 import { buttonLabels, renderWithSession } from "../../testing";
@@ -17,4 +17,11 @@ test("a step's failed job links to its run instead of offering a retry", () => {
   renderWithSession(<JobActions job={{ id: "j1", state: "failed", run: "r1", may_control: true } as Api["Job"]} />);
   expect(buttonLabels()).toEqual([]);
   expect(screen.getByRole("link").getAttribute("href")).toBe("#/runs/r1");
+});
+
+test.each([false, true])("a retry warns if the job's steps may be undone: %s", async (may_be_undone) => {
+  const job = { id: "j1", state: "failed", may_control: true, may_be_undone };
+  renderWithSession(<JobActions job={job as Api["Job"]} />);
+  fireEvent.click(screen.getByRole("button", { name: "Retry" }));
+  expect((await screen.findByRole("dialog")).textContent.includes("undone")).toBe(may_be_undone);
 });

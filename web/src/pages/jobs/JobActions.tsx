@@ -20,13 +20,15 @@ export function JobActions({ job }: { job: Api["Job"] }) {
   if (!job.may_control || job.state === "succeeded") return null;
   // A child job is retried by retrying its parent.
   if (job.parent && isFinished(job)) return null;
-  const retry = () => call("post /v1/jobs/{id}/retry", { id }).then(() => t.jobs.retried);
+  const force = job.may_be_undone;
+  const question = (force ? t.jobs.retryUndoneQuestion : t.jobs.retryQuestion)(titleOf(job));
+  const retry = () => call("post /v1/jobs/{id}/retry", { id }, { force }).then(() => t.jobs.retried);
   async function cancel() {
     const response = await call("post /v1/jobs/{id}/cancel", { id });
     return response.in_flight ? t.jobs.cancelling : t.jobs.cancelled;
   }
   return isFinished(job) ? (
-    <ConfirmButton label={t.retry} question={t.jobs.retryQuestion(titleOf(job))} run={retry} />
+    <ConfirmButton danger={force} label={t.retry} question={question} run={retry} />
   ) : (
     <ConfirmButton danger label={t.cancel} question={t.jobs.cancelQuestion(titleOf(job))} run={cancel} />
   );

@@ -347,8 +347,8 @@ impl Client {
     ///
     /// A failed or cancelled job gets its full number of attempts again, and stops being a dead
     /// letter. A `retrying` job skips its backoff. Fails with `conflict` in any other state.
-    pub async fn retry_job(&self, id: &str) -> Result<JobRetried> {
-        let mut request = proto::RetryJobRequest::default();
+    pub async fn retry_job(&self, id: &str, job_retry: JobRetry) -> Result<JobRetried> {
+        let mut request = job_retry.into_message();
         request.job_id = id.to_owned();
         let response = self.call_converted(request).await?;
         Ok(response.into())
