@@ -666,6 +666,7 @@ type stepAction struct {
 	Call                                             []stepAction
 	CallAll                                          [][]stepAction `json:"call_all"`
 	AtFirst                                          [][]stepAction `json:"at_first"`
+	WaitForNumber                                    string         `json:"wait_for_number"`
 	Outlast                                          string
 	OverdueMS                                        time.Duration `json:"overdue_ms"`
 	Catch, Permanent, Fails, Wraps                   bool
@@ -748,6 +749,13 @@ func (s *scenario) runStep(ctx context.Context, action stepAction) (any, error) 
 			err = fmt.Errorf("wrapped: %w", fmt.Errorf("wrapped: %w", err))
 		}
 		return names, err
+	case action.WaitForNumber != "":
+		for {
+			number, _, err := Wait(ctx, DefineSignal[int](action.WaitForNumber), 0)
+			if !action.Catch || !errors.Is(err, ErrInvalidSignal) {
+				return number, err
+			}
+		}
 	case action.Number != "":
 		return Step(ctx, action.Number, returning(1))
 	case action.Sleep != "":

@@ -19,6 +19,10 @@ import (
 // returns nil.
 var ErrSuspended = errors.New("boomerang: the job is suspended")
 
+// ErrInvalidSignal means that the payload of a signal does not fit its type. It is permanent if the
+// handler returns it. The signal has ended its [Wait], so another Wait gets the next one.
+var ErrInvalidSignal = errors.New("the signal does not fit its type")
+
 // StepError means that the function of a [Step] has failed for the last time. It is permanent if
 // the handler returns it.
 type StepError struct {
@@ -153,7 +157,8 @@ func (s Signal[T]) Send(ctx context.Context, job AnyHandle, payload T) error {
 }
 
 // Wait returns the payload of the next such signal, which may have arrived earlier. Until there is
-// one, it returns [ErrSuspended]. After the timeout, ok is false. A timeout of 0 means none.
+// one, it returns [ErrSuspended]. After the timeout, ok is false. A timeout of 0 means none. If
+// the payload does not fit T, the error wraps [ErrInvalidSignal].
 func Wait[T any](
 	ctx context.Context,
 	signal Signal[T],
@@ -344,6 +349,9 @@ func decodeStep[T any](step *JobStep, plain Value) (T, error) {
 		err = checkSameFields(&result, plain.json)
 	} else if err == nil {
 		err = checkNoRenamedField(&result, plain.json)
+	}
+	if err != nil && step.Kind == JobStepKindWait {
+		return result, Permanent(fmt.Errorf("wait %q: %w: %w", step.Name, ErrInvalidSignal, err))
 	}
 	if err != nil {
 		const format = "the stored result of step %q does not fit its type: %w; " +

@@ -24,6 +24,7 @@ from boomerang_sdk import (
     Boomerang,
     ChildFailed,
     Context,
+    InvalidSignal,
     Job,
     JobFailure,
     JobRelease,
@@ -216,6 +217,10 @@ class ScenarioWorker:
             if "overdue_ms" in action:
                 ctx.sleep(timedelta(milliseconds=-action["overdue_ms"]))
                 return ctx.wait("never", timeout=timedelta(milliseconds=-action["overdue_ms"]))
+            while name := action.get("wait_for_number"):
+                with suppress(*[InvalidSignal] if action.get("catch") else []):
+                    signal = ctx.wait(app.signal(name, int))
+                    return signal and signal.payload
             if "join" in action:
                 with ThreadPoolExecutor(len(action["join"])) as threads:
                     futures = [
@@ -255,6 +260,10 @@ class ScenarioWorker:
                 return await ctx.wait(
                     "never", timeout=timedelta(milliseconds=-action["overdue_ms"])
                 )
+            while name := action.get("wait_for_number"):
+                with suppress(*[InvalidSignal] if action.get("catch") else []):
+                    signal = await ctx.wait(app.signal(name, int))
+                    return signal and signal.payload
             if "join" in action:
                 branches = [ctx.step(name, fail_at_first, ctx, name) for name in action["join"]]
                 outcomes = await asyncio.gather(*branches, return_exceptions=True)

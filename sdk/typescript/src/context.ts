@@ -98,7 +98,10 @@ export interface JobContext extends Omit<Lease, "sleep"> {
   ): Promise<NoInfer<Received<Result>>>;
   /** Sleeps for a duration or until a time. The default `name` is `sleep`. */
   sleep(until: Duration | Date, options?: { name?: string }): Promise<void>;
-  /** Waits for the next such signal, which may have been sent earlier. */
+  /**
+   * Waits for the next such signal, which may have been sent earlier. Rejects with `InvalidSignal`
+   * if its payload does not fit the schema.
+   */
   wait<Payload = unknown>(
     signal: SignalDefinition<any, Payload> | string,
     options?: { timeout?: undefined },
@@ -184,6 +187,22 @@ export class ChildFailed extends StepFailed {
   constructor(step: JobStep) {
     super(step);
     this.child = step.child;
+  }
+}
+
+/**
+ * A signal's payload does not fit its schema. Unless it is caught, the job fails permanently. The
+ * signal has ended its wait, so another wait gets the next one.
+ */
+export class InvalidSignal extends JobFailure {
+  override readonly name = "InvalidSignal";
+
+  constructor(
+    /** The signal's name. */
+    readonly signal: string,
+    problem: string,
+  ) {
+    super(`signal "${signal}" does not fit its type: ${problem}`, { permanent: true });
   }
 }
 
@@ -485,7 +504,9 @@ export class Attempt implements JobContext {
       if (!step) return PENDING;
       if (step.state === "timed_out") return undefined;
       const json = await applyCodec(this.#codec, "decode", step.result);
-      return { payload: await decodeStep(payload, step, json) };
+      return {
+        payload: await decode(payload, json, (problem) => new InvalidSignal(name, problem)),
+      };
     });
 
   readonly call: JobContext["call"] = (job, payload, options = {}) =>

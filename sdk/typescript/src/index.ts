@@ -35,6 +35,7 @@ export { type Codec, CodecError } from "./codec.js";
 export {
   type CallStepOptions,
   ChildFailed,
+  InvalidSignal,
   type JobContext,
   StepFailed,
   type WaitOptions,

@@ -9,12 +9,14 @@ import {
   App,
   Boomerang,
   ChildFailed,
+  InvalidSignal,
   type Job,
   type JobContext,
   JobFailure,
   JobRelease,
   type Lease,
   defineJob,
+  defineSignal,
 } from "../src/node/index.js";
 import type { Worker, WorkerOptions } from "../src/worker.js";
 import { Monitor } from "../src/waiting.js";
@@ -157,6 +159,13 @@ export class ScenarioWorker {
       if (!errors.length) return outcomes;
       const wrap = (cause: Error) => new Error("wrapped", { cause });
       throw action.wraps ? wrap(wrap(new AggregateError(errors))) : new AggregateError(errors);
+    }
+    while (action.wait_for_number) {
+      try {
+        return (await wait(defineSignal(action.wait_for_number, { payload: z.int() }))).payload;
+      } catch (error) {
+        if (!(action.catch && error instanceof InvalidSignal)) throw error;
+      }
     }
     if (action.number) return step(action.number, () => 1, { result: z.int() });
     if (action.sleep) return sleep(action.sleep);

@@ -14,6 +14,7 @@ from ._framework import (
     Codec as Codec,
     EnqueueFailed as EnqueueFailed,
     EnqueueOptions as EnqueueOptions,
+    InvalidSignal as InvalidSignal,
     JobDefaults as JobDefaults,
     JobFailed as JobFailed,
     Signal as Signal,

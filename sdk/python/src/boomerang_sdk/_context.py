@@ -45,6 +45,7 @@ from ._framework import (
     ChildFailed,
     Codec,
     Deferred,
+    InvalidSignal,
     Signal,
     SignalDefinition,
     StepFailed,
@@ -295,7 +296,8 @@ class Context(Steps):
     ) -> Any:
         """Suspends the job until it has this signal. Returns `None` after `timeout`.
 
-        signal: a declared signal, or a name. With a name, the payload is JSON.
+        signal: a declared signal, or a name. With a name, the payload is JSON. If a payload does
+            not fit the declared type, raises `InvalidSignal`.
         """
         declared = SignalDefinition._of(signal)
         return self._wait(self._number("wait", declared.name)[0], timeout, declared._payload)
@@ -501,7 +503,11 @@ class Context(Steps):
             self._state.until(lambda: self.stopped, monotonic() + backoff(failures))
             self.check()
 
-    def _result_of(self, stored: _Step, converter: _values.Converter, path: str = "result") -> Any:
+    def _result_of(self, stored: _Step, converter: _values.Converter) -> Any:
+        return self._convert(stored, converter.decode, self._plain_result(stored))
+
+    def _plain_result(self, stored: _Step) -> Any:
+        """Returns the JSON that the codec has decoded."""
         value = decode_field(stored, "result")
         if self._app._codec is not None and value is not None:
             with self._state.lock:
@@ -511,7 +517,7 @@ class Context(Steps):
                 value = self._with_codec(action, decode_value, value)
             finally:
                 self._leave_step()
-        return self._convert(stored, converter.decode, value, path)
+        return value
 
     def _wait(
         self,
@@ -535,9 +541,17 @@ class Context(Steps):
         def read() -> Any:
             if payload is None or stored["state"] == "timed_out":
                 return None
-            return Signal(self._result_of(stored, payload, "payload"))
+            value = self._plain_result(stored)
+            try:
+                return Signal(_values.at("payload", payload.decode, value))
+            except _values.ValidationError as error:
+                # It is raised in this branch's turn, like any other outcome.
+                return InvalidSignal(step["name"], str(error))
 
-        return self._in_turn([step], read)
+        outcome = self._in_turn([step], read)
+        if isinstance(outcome, InvalidSignal):
+            raise outcome
+        return outcome
 
     def _call(
         self,
@@ -608,7 +622,7 @@ class Context(Steps):
                 plain[index] = job._payload.encode(payload)
         current = _call_list.summarize(calls.first, plain)
         step = self._stored.get(_identity(calls.summary))
-        stored = self._result_of(step, _values.converter(Any)) if step else None
+        stored = self._plain_result(step) if step else None
         try:
             indexes = _call_list.match(
                 stored, current, [self._stored.get(_identity(call)) for call in calls.steps]

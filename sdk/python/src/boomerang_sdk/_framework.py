@@ -155,6 +155,17 @@ class ChildFailed(StepFailed):
         """The child's job ID."""
 
 
+class InvalidSignal(JobFailure):
+    """A signal's payload does not fit its type. If uncaught, it fails the job permanently.
+
+    The signal has ended its wait, so another wait gets the next one.
+    """
+
+    def __init__(self, name: str, problem: str) -> None:
+        super().__init__(f"signal {name!r} does not fit its type: {problem}", permanent=True)
+        self.name = name
+
+
 class EnqueueFailed(BoomerangError):
     """`enqueue_many` could not confirm that every job was stored."""
 
