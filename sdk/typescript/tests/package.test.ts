@@ -36,7 +36,7 @@ test("the default entry point imports only its own portable modules", async () =
     const code = await readFile(file, "utf8");
     assert.doesNotMatch(code, /["']node:|\b(import|require)\(/, file);
     for (const [, specifier] of code.matchAll(/^(?:import|export) (?:.* from )?"(.*)";$/gm)) {
-      assert.match(specifier!, /^\.\/[a-z]+\.js$/, file);
+      assert.match(specifier!, /^\.\/[a-z-]+\.js$/, file);
       files.add(join(file, "..", specifier!));
     }
   }
