@@ -51,8 +51,9 @@ type claimState struct {
 	isRepeat bool // Set once a copy may have claimed jobs. Later copies only ask for those.
 	// Whether a copy has a claimBody. Only one may, because all copies share the link.
 	isReceiving  atomic.Bool
-	transferTime atomic.Int64                     // From that copy's first byte to its latest, in nanoseconds.
-	onProgress   func(transferTime time.Duration) // Called for each part of it.
+	transferTime atomic.Int64 // From that copy's first byte to its latest, in nanoseconds.
+	// Called for each part of that response.
+	onProgress func(transferTime time.Duration)
 }
 
 // claimBody restarts the timeout of a claim whenever a part of its response arrives. On a slow
