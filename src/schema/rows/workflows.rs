@@ -263,7 +263,8 @@ pub struct Progress {
     /// The first job of this run or of a descendant that has ended, and
     /// [may be undone](super::jobs::JobRow::may_be_undone).
     pub undone_job: Option<ItemId>,
-    /// Whether the last retry was made despite an `undone_job`, and so resumes such jobs.
+    /// Whether the last retry of this run or of its parent has named a step, and so resumes the jobs
+    /// that may be undone.
     pub is_forced: bool,
     /// Whether the run counts in [`ConcurrencyLimitRow::running`].
     pub holds_concurrency_permit: bool,

@@ -40,6 +40,7 @@ impl Driver<'_, '_, '_> {
             if may_retry && let Some(rejection) = self.retry(None, quotas, caller)? {
                 return Ok(Some(rejection));
             }
+            self.run.is_forced = is_forced;
         }
         self.set_waiter(parent_retries, waiter)
     }

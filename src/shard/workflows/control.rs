@@ -263,7 +263,7 @@ impl Driver<'_, '_, '_> {
             stored_bytes,
             parent_retries,
             quotas,
-            is_forced: previous.undone_job.is_some(),
+            is_forced: from.is_some(),
             // A run that was cancelled before its due time still waits for that time.
             due_ms: self.now_ms.max(if previous.started_ms == 0 { previous.due_ms } else { 0 }),
             delay_start_ms: previous.delay_start_ms,

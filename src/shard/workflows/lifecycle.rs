@@ -227,7 +227,7 @@ impl Driver<'_, '_, '_> {
             failure,
             retries: 0,
             is_partly_undone,
-            undone_job: self.run.undone_job,
+            undone_job: self.run.undone_job.filter(|_| status.is_some()),
         };
         let owner = (self.spec.owner, &self.spec.client);
         self.shard.add_notification(owner, Some(&self.spec.tags), notification, output)

@@ -101,9 +101,10 @@ impl Shard<'_, '_> {
         };
         let Some(mut driver) = Driver::open_for_task(self, step_task.run)? else { return Ok(()) };
         driver.run.partly_undone_child = driver.run.partly_undone_child.or(child);
-        // A retry does not repeat a tolerated failure.
+        // A retry repeats a tolerated failure only if it names the step.
         let step = driver.step_definition(step_task.step_ref.step)?;
-        if step.step.on_failure != OnFailure::Continue {
+        let is_cancelled = driver.step(step_task.step_ref)?.state == StepState::Cancelled;
+        if step.step.on_failure != OnFailure::Continue || is_cancelled {
             driver.run.undone_job = driver.run.undone_job.or(notification.undone_job);
         }
         driver.store()

@@ -22,6 +22,18 @@ async fn claim(fixture: &TestNode) -> proto::Lease {
     fixture.call(&fixture.admin(), poll).await.unwrap().leases.remove(0)
 }
 
+async fn claim_and_record_step(fixture: &TestNode) -> proto::Lease {
+    let lease = claim(fixture).await;
+    let kind = proto::job_step::Kind::Run.into();
+    let record = proto::RecordJobStepsRequest {
+        job_id: lease.job.as_ref().unwrap().job_id.clone(),
+        token: lease.token.clone(),
+        steps: vec![proto::NewJobStep { kind, name: "charge".into(), ..Default::default() }],
+    };
+    fixture.call(&fixture.admin(), record).await.unwrap();
+    lease
+}
+
 async fn finish(fixture: &TestNode, lease: proto::Lease, outcome: Outcome) -> String {
     let job_id = lease.job.unwrap().job_id;
     let request = proto::FinishJobRequest {
@@ -263,18 +275,7 @@ async fn retry_must_name_a_step_to_resume_an_undone_job() {
             let fixture = start_node().await;
             put(&fixture, "inner", json!({"steps": [pay]})).await;
             let run_id = put_and_start(&fixture, json!({"steps": [step]})).await;
-            let lease = claim(&fixture).await;
-            let kind = proto::job_step::Kind::Run.into();
-            let record = proto::RecordJobStepsRequest {
-                job_id: lease.job.as_ref().unwrap().job_id.clone(),
-                token: lease.token.clone(),
-                steps: vec![proto::NewJobStep {
-                    kind,
-                    name: "charge".into(),
-                    ..Default::default()
-                }],
-            };
-            fixture.call(&fixture.admin(), record).await.unwrap();
+            let lease = claim_and_record_step(&fixture).await;
             if is_cancelled {
                 fixture.call(&fixture.client(), cancel_request(&run_id, "")).await.unwrap();
                 tokio::time::sleep(std::time::Duration::from_secs(1)).await;
@@ -297,6 +298,22 @@ async fn retry_must_name_a_step_to_resume_an_undone_job() {
             assert_eq!(wait_for_end(&fixture, &run_id).await.state(), State::Succeeded);
         }
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn retry_that_names_a_tolerated_step_resumes_its_undone_job() {
+    let fixture = start_node().await;
+    let pay = json!({
+        "id": "pay", "queue": "q", "handler": "a", "failure_handler": "b", "on_failure": "continue",
+    });
+    let run_id = put_and_start(&fixture, json!({"steps": [pay]})).await;
+    let lease = claim_and_record_step(&fixture).await;
+    let job_id = finish(&fixture, lease, Outcome::Fail).await;
+    finish(&fixture, claim(&fixture).await, Outcome::Complete).await;
+    wait_for_end(&fixture, &run_id).await;
+    let retry = proto::RetryRunRequest { run_id, step: "pay".into() };
+    fixture.call(&fixture.client(), retry).await.unwrap();
+    assert_eq!(finish(&fixture, claim(&fixture).await, Outcome::Complete).await, job_id);
 }
 
 #[tokio::test(start_paused = true)]
