@@ -8,8 +8,7 @@ package boomerang
 //  1. The list must keep its length, and its place among the calls with its name.
 //  2. If it has the same payloads in any order, each gets the child that was started for it.
 //  3. Otherwise payloads have changed, as by a timestamp or a new field. They are matched by
-//     position, unless a payload or an identifying field shows that items have moved or were
-//     replaced. A field is identifying if it has another value in each item, as an ID does.
+//     position, unless an unchanged payload has moved.
 
 import (
 	"bytes"
@@ -19,22 +18,16 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
-	"maps"
 	"slices"
 )
 
-const (
-	stepNameBytesMax = 128
-	summaryFieldsMax = 64
-)
+const stepNameBytesMax = 128
 
 type listSummary struct {
 	// The occurrence of the first call.
 	First int `json:"first"`
 	// The hash of each payload.
 	Items []string `json:"items"`
-	// For each identifying field, from the hash of its sorted values to that of them in order.
-	Fields map[string]string `json:"fields"`
 }
 
 // callList is the list of one CallAll.
@@ -66,15 +59,17 @@ func newCallList[In any](l *Lease, codec Codec, name string, payloads []In) *cal
 
 // match returns the index of each item's call. If the list is new, it also returns the step that
 // stores its summary. An error ends the attempt.
-func (c *callList[In]) match(ctx context.Context) (indexes []int, steps []*openStep, err error) {
+func (c *callList[In]) match(
+	ctx context.Context,
+) (indexes []int, steps []*unfinishedStep, err error) {
 	l := c.lease
 	defer func() {
 		if err != nil {
-			err = l.steps.interrupt(fmt.Errorf("call %q: %w", c.firstCall.name, err))
+			err = l.steps.abort(fmt.Errorf("call %q: %w", c.firstCall.name, err))
 		}
 	}()
 	var stored *listSummary
-	if step := l.steps.stored[c.summaryID]; step != nil {
+	if step := l.steps.history.steps[c.summaryID]; step != nil {
 		plain, err := l.applyCodec(ctx, c.codec, Codec.Decode, step.Result)
 		if err == nil {
 			err = Permanent(plain.Decode(&stored))
@@ -85,7 +80,7 @@ func (c *callList[In]) match(ctx context.Context) (indexes []int, steps []*openS
 	}
 	calls := make([]*JobStep, len(c.payloads))
 	for i := range calls {
-		calls[i] = l.steps.stored[stepID{c.firstCall.stepName, c.firstCall.occurrence + i}]
+		calls[i] = l.steps.history.steps[stepID{c.firstCall.stepName, c.firstCall.occurrence + i}]
 	}
 	current := summarize(c.firstCall.occurrence, c.payloads)
 	if indexes, err = matchItems(stored, current, calls); err != nil {
@@ -100,39 +95,19 @@ func (c *callList[In]) match(ctx context.Context) (indexes []int, steps []*openS
 	request := NewJobStep{Kind: id.kind, Name: id.name, Occurrence: id.occurrence}
 	data, _ := marshal(current)
 	request.Result, err = l.applyCodec(ctx, c.codec, Codec.Encode, Value{json: data})
-	return indexes, []*openStep{{index: noIndex, request: request}}, err
+	return indexes, []*unfinishedStep{{index: noIndex, request: request}}, err
 }
 
 func summarize[In any](first int, payloads []In) listSummary {
-	summary := listSummary{first, make([]string, len(payloads)), map[string]string{}}
-	values := make([]any, len(payloads))
+	summary := listSummary{first, make([]string, len(payloads))}
 	for i := range payloads {
 		// A payload needs to be valid only when its child is started, so errors leave it nil.
 		data, _ := marshal(&payloads[i])
 		decoder := json.NewDecoder(bytes.NewReader(data))
 		decoder.UseNumber()
-		_ = decoder.Decode(&values[i])
-		summary.Items[i] = hashJSON(values[i])
-	}
-	if len(values) < 2 {
-		return summary
-	}
-	for _, field := range appendFields(nil, values) {
-		var hashes []string
-		for _, value := range field {
-			if value != nil {
-				hashes = append(hashes, hashJSON(value))
-			}
-		}
-		if sorted := slices.Compact(
-			slices.Sorted(slices.Values(hashes)),
-		); len(
-			sorted,
-		) == len(
-			values,
-		) {
-			summary.Fields[hashJSON(sorted)] = hashJSON(hashes)
-		}
+		var value any
+		_ = decoder.Decode(&value)
+		summary.Items[i] = hashJSON(value)
 	}
 	return summary
 }
@@ -164,29 +139,10 @@ func matchItems(stored *listSummary, current listSummary, calls []*JobStep) ([]i
 		return indexes, nil
 	}
 
-	var hasMoved, hasSameItem, hasSameField bool
-	// A retry of the job may correct the payload of a failed child.
-	isCorrection := true
 	for i, item := range items {
-		if item == stored.Items[i] {
-			hasSameItem = true
-			continue
+		if item != stored.Items[i] && unused[item] != nil {
+			return nil, errors.New("items have moved, and payloads have changed")
 		}
-		hasMoved = hasMoved || unused[item] != nil
-		isCorrection = isCorrection && isReopened(calls[i])
-	}
-	for field, order := range current.Fields {
-		if storedOrder, ok := stored.Fields[field]; ok {
-			hasSameField = true
-			hasMoved = hasMoved || order != storedOrder
-		}
-	}
-	if hasMoved {
-		return nil, errors.New("items have moved, and payloads have changed")
-	}
-	// If some payloads are the same, the others should at least have kept an identifying field.
-	if hasSameItem && len(stored.Fields) > 0 && !hasSameField && !isCorrection {
-		return nil, errors.New("items were replaced")
 	}
 	return indexes, nil
 }
@@ -197,45 +153,6 @@ func positions(count int) []int {
 		indexes[i] = i
 	}
 	return indexes
-}
-
-func isReopened(call *JobStep) bool {
-	return call != nil &&
-		(!call.PreviouslyFailed.IsZero() || call.State == JobStepStatePending && call.Error != "")
-}
-
-// appendFields appends, for each scalar in the first value, what all values have in that place.
-func appendFields(fields [][]any, values []any) [][]any {
-	descend := func(part func(value any) any) {
-		if len(fields) < summaryFieldsMax {
-			parts := make([]any, len(values))
-			for i, value := range values {
-				parts[i] = part(value)
-			}
-			fields = appendFields(fields, parts)
-		}
-	}
-	switch first := values[0].(type) {
-	case map[string]any:
-		for _, key := range slices.Sorted(maps.Keys(first)) {
-			descend(func(value any) any {
-				object, _ := value.(map[string]any)
-				return object[key]
-			})
-		}
-	case []any:
-		for i := range first {
-			descend(func(value any) any {
-				if array, _ := value.([]any); i < len(array) {
-					return array[i]
-				}
-				return nil
-			})
-		}
-	default:
-		return append(fields, values)
-	}
-	return fields
 }
 
 func hashJSON(value any) string {

@@ -6,22 +6,18 @@
 // 1. The list must keep its length, and its place among the calls with its name.
 // 2. If it has the same payloads in any order, each gets the child that was started for it.
 // 3. Otherwise payloads have changed, as by a timestamp or a new field. They are matched by
-//    position, unless a payload or an identifying field shows that items have moved or were
-//    replaced. A field is identifying if it has another value in each item, as an ID does.
+//    position, unless an unchanged payload has moved.
 import { sortFields, utf8Length } from "./bytes.js";
 import type { JobStep } from "./models.js";
 import { type Rejection, stringify } from "./schema.js";
 
 const NAME_BYTES_MAX = 128;
-const FIELDS_MAX = 64;
 
 export interface ListSummary {
   /** The occurrence of the first call. */
   first: number;
   /** The hash of each payload. */
   items: string[];
-  /** For each identifying field, from the hash of its sorted values to that of them in order. */
-  fields: Record<string, string>;
 }
 
 export function summaryName(callName: string): string {
@@ -39,15 +35,7 @@ export function summarize(first: number, payloads: unknown[]): ListSummary {
       return null;
     }
   });
-  const fields: ListSummary["fields"] = {};
-  let count = 0;
-  for (const field of fieldsOf(values)) {
-    if (++count > FIELDS_MAX) break;
-    const hashes = field.filter((value) => value !== null).map(hash);
-    if (values.length > 1 && new Set(hashes).size === values.length)
-      fields[hash([...hashes].sort())] = hash(hashes);
-  }
-  return { first, items: values.map(hash), fields };
+  return { first, items: values.map(hash) };
 }
 
 /** Returns the index of each item's call, or throws what has changed. */
@@ -68,35 +56,9 @@ export function matchItems(
   stored.items.forEach((item, index) => unused.get(item)!.push(index));
   const matches = items.map((item) => unused.get(item)?.shift() ?? -1);
   if (!matches.includes(-1)) return matches;
-
-  const changed = positions.filter((index) => items[index] !== stored.items[index]);
-  const storedFields = Object.keys(stored.fields);
-  const fields = storedFields.filter((field) => field in current.fields);
-  if (
-    changed.some((index) => unused.has(items[index]!)) ||
-    fields.some((field) => stored.fields[field] !== current.fields[field])
-  )
+  if (items.some((item, index) => item !== stored.items[index] && unused.has(item)))
     throw reject("items have moved, and payloads have changed");
-  // If some payloads are the same, the others should at least have kept an identifying field. But
-  // a retry of the job may correct the payload of a failed child.
-  const isReplaced = changed.length < items.length && storedFields.length && !fields.length;
-  if (isReplaced && !changed.every((index) => isReopened(calls[index])))
-    throw reject("items were replaced");
   return positions;
-}
-
-function isReopened(call: JobStep | undefined): boolean {
-  return Boolean(call?.previouslyFailed || (call?.state === "pending" && call.error));
-}
-
-/** For each scalar in the first value, yields what all values have in that place. */
-function* fieldsOf(values: any[]): Generator<unknown[]> {
-  const isContainer = (value: unknown): boolean => typeof value === "object" && value !== null;
-  if (!isContainer(values[0])) return yield values;
-  for (const key of Object.keys(values[0]))
-    yield* fieldsOf(
-      values.map((value) => (isContainer(value) && Object.hasOwn(value, key) ? value[key] : null)),
-    );
 }
 
 /** 48 bits of the hash cyrb53. Web Crypto is asynchronous, and slow for many small values. */
