@@ -201,7 +201,7 @@ func typedHandler[In, Out any](handler func(context.Context, In) (Out, error)) H
 			return nil, Permanent(fmt.Errorf("invalid payload for job %q: %w", job.Handler, err))
 		}
 		result, err := handler(ctx, payload)
-		if err := lease.settle(err); err != nil || lease.Suspended() {
+		if err := lease.finishSteps(err); err != nil || lease.Suspended() {
 			return nil, err
 		}
 		value, err := encode(result)

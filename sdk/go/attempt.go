@@ -75,7 +75,7 @@ func codecLayer(next Handler, codec Codec) Handler {
 			l.startErr = l.decodePayload(ctx, codec)
 		}
 		result, err := next(ctx, job, l)
-		if err := l.settle(err); err != nil || l.suspension() != nil {
+		if err := l.finishSteps(err); err != nil || l.suspension() != nil {
 			return nil, err
 		}
 		return l.storedResult(ctx, codec, result)
@@ -103,7 +103,7 @@ func errorLayer(handler Handler, codec Codec) Handler {
 			return nil, l.startErr
 		}
 		result, err := handler(ctx, job, l)
-		if err := l.settle(err); err != nil || l.Suspended() {
+		if err := l.finishSteps(err); err != nil || l.Suspended() {
 			return nil, err
 		}
 		_, err = l.storedResult(ctx, codec, result)
@@ -119,7 +119,7 @@ func errorLayer(handler Handler, codec Codec) Handler {
 		}
 		l.steps.mu.Lock()
 		defer l.steps.mu.Unlock()
-		l.steps.suspension = err
+		l.steps.suspension.cause = err
 		return nil, nil
 	}
 }
@@ -167,18 +167,18 @@ func (l *Lease) IsFinal(err error) bool {
 	s := &l.steps
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	attempt := max(1, l.job.Attempt-s.retries)
-	if s.progressed {
+	attempt := max(1, l.job.Attempt-s.history.retries)
+	if s.outcome.progressed {
 		attempt = 1
 	}
 	return isPermanent(err) || context.Cause(l.handlerCtx) == ErrJobCancelled ||
-		s.stepError == nil && attempt >= l.job.AttemptsMax
+		s.outcome.stepError == nil && attempt >= l.job.AttemptsMax
 }
 
 // logFailures logs each error of a reported attempt once. state is empty if the report has failed.
 func (l *Lease) logFailures(outcome string, end *wireAttemptEnd, state JobState) {
 	l.steps.mu.Lock()
-	stepErrors := l.steps.lastErrors
+	stepErrors := l.steps.outcome.lastErrors
 	l.steps.mu.Unlock()
 	if outcome != "fail" && stepErrors == nil {
 		return

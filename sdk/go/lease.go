@@ -156,7 +156,7 @@ func newLease(w *Worker, claim *wireLease, sent time.Time) *Lease {
 		expires:     sent.Add(time.Duration(claim.ValidForMS) * time.Millisecond),
 	}
 	l.isUnstarted, l.mustConfirmStart = w.config.Prefetch > 0, claim.ConfirmStart
-	l.steps.linger, l.steps.replays = claim.Linger, claim.Replays
+	l.steps.history.linger, l.steps.history.replays = claim.Linger, claim.Replays
 	l.ctx, l.close = context.WithCancel(w.ctx)
 	l.handlerCtx, l.stop = context.WithCancelCause(context.WithValue(l.ctx, leaseKey{}, l))
 	return l

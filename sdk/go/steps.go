@@ -58,12 +58,12 @@ func StepWithRetry[T any](
 ) (result T, err error) {
 	l := LeaseFromContext(ctx)
 	unstorable := func(err error) error {
-		return l.steps.interrupt(
+		return l.steps.abort(
 			fmt.Errorf("the result of step %q cannot be stored: %w", name, err),
 		)
 	}
 	var fresh encodedResult
-	step, err := resolveOne(ctx, JobStepKindRun, name, func(open *openStep) error {
+	step, err := resolveOne(ctx, JobStepKindRun, name, func(unfinished *unfinishedStep) error {
 		if err := checkType[T](); err != nil {
 			return unstorable(Permanent(err))
 		}
@@ -72,9 +72,9 @@ func StepWithRetry[T any](
 			defer catchPanic(&err)
 			return fn(context.WithValue(ctx, insideStepKey{}, true))
 		}()
-		open.request.Elapsed = time.Since(started)
+		unfinished.request.Elapsed = time.Since(started)
 		if err != nil {
-			return l.fail(ctx, open, err, retry)
+			return l.fail(ctx, unfinished, err, retry)
 		}
 		plain, err := encode(value)
 		if err != nil {
@@ -84,7 +84,7 @@ func StepWithRetry[T any](
 		for failures := 1; ; failures++ {
 			fresh, err = l.encodeResult(ctx, l.worker.codec, plain)
 			if err == nil {
-				open.request.Result = fresh.stored
+				unfinished.request.Result = fresh.stored
 				return nil
 			}
 			if isPermanent(err) || l.handlerCtx.Err() != nil || time.Now().After(deadline) {
@@ -107,19 +107,29 @@ func StepWithRetry[T any](
 // Sleep suspends the job for a duration, which frees the worker and uses no attempt. It returns
 // [ErrSuspended] until the duration has passed. The name defaults to "sleep".
 func Sleep(ctx context.Context, name string, duration time.Duration) error {
-	_, err := resolveOne(ctx, JobStepKindSleep, cmp.Or(name, "sleep"), func(open *openStep) error {
-		open.request.Delay = new(max(duration, 0))
-		return nil
-	})
+	_, err := resolveOne(
+		ctx,
+		JobStepKindSleep,
+		cmp.Or(name, "sleep"),
+		func(unfinished *unfinishedStep) error {
+			unfinished.request.Delay = new(max(duration, 0))
+			return nil
+		},
+	)
 	return err
 }
 
 // SleepUntil is like [Sleep], but takes the time to wake at.
 func SleepUntil(ctx context.Context, name string, due time.Time) error {
-	_, err := resolveOne(ctx, JobStepKindSleep, cmp.Or(name, "sleep"), func(open *openStep) error {
-		open.request.Due = due
-		return nil
-	})
+	_, err := resolveOne(
+		ctx,
+		JobStepKindSleep,
+		cmp.Or(name, "sleep"),
+		func(unfinished *unfinishedStep) error {
+			unfinished.request.Due = due
+			return nil
+		},
+	)
 	return err
 }
 
@@ -164,12 +174,17 @@ func Wait[T any](
 	signal Signal[T],
 	timeout time.Duration,
 ) (payload T, ok bool, err error) {
-	step, err := resolveOne(ctx, JobStepKindWait, signal.name, func(open *openStep) error {
-		if timeout != 0 {
-			open.request.Delay = new(max(timeout, 0))
-		}
-		return nil
-	})
+	step, err := resolveOne(
+		ctx,
+		JobStepKindWait,
+		signal.name,
+		func(unfinished *unfinishedStep) error {
+			if timeout != 0 {
+				unfinished.request.Delay = new(max(timeout, 0))
+			}
+			return nil
+		},
+	)
 	if err != nil || step.State == JobStepStateTimedOut {
 		return payload, false, err
 	}
@@ -228,11 +243,11 @@ func call[In, Out any](
 		return results, errNoJob
 	}
 	if opts.Step == "" {
-		l.steps.rejectStaleCall(name)
+		l.steps.rejectStaleFallback(name)
 	}
 	// The index of each payload's step.
 	indexes := []int{0}
-	var summary []*openStep
+	var summary []*unfinishedStep
 	match := func() error { return nil }
 	if isList {
 		list := newCallList(l, child.app.Codec, name, payloads)
@@ -246,7 +261,7 @@ func call[In, Out any](
 		JobStepKindCall,
 		name,
 		len(payloads),
-		func(open []*openStep, record recordFunc) (err error) {
+		func(unfinished []*unfinishedStep, record recordFunc) (err error) {
 			if err := match(); err != nil {
 				return err
 			}
@@ -254,10 +269,10 @@ func call[In, Out any](
 			for i, index := range indexes {
 				inStepOrder[index] = payloads[i]
 			}
-			jobs := make([]NewJob, len(open))
-			for i := range open {
+			jobs := make([]NewJob, len(unfinished))
+			for i := range unfinished {
 				job := &jobs[i]
-				if *job, err = child.newJob(inStepOrder[open[i].index]); err != nil {
+				if *job, err = child.newJob(inStepOrder[unfinished[i].index]); err != nil {
 					return Permanent(err)
 				}
 				job.Key = ""
@@ -271,10 +286,10 @@ func call[In, Out any](
 					return l.applyCodec(ctx, child.app.Codec, Codec.Encode, payload)
 				})
 				if err != nil {
-					return l.steps.interrupt(err)
+					return l.steps.abort(err)
 				}
-				for i := range open {
-					open[i].request.Job = &encoded[i]
+				for i := range unfinished {
+					unfinished[i].request.Job = &encoded[i]
 				}
 				return record(summary...)
 			})
@@ -310,12 +325,12 @@ func Snooze(ctx context.Context, delay time.Duration, scope ReleaseScope) error 
 	if !isHandlerGoroutine() {
 		// ErrSuspended may cancel the other goroutines, whose steps would then run again.
 		if ctx.Value(insideStepKey{}) != nil {
-			lease.steps.parked++
-			defer func() { lease.steps.parked-- }()
+			lease.steps.activity.blocked++
+			defer func() { lease.steps.activity.blocked-- }()
 		}
 		lease.waitUntilIdle(0, func() bool { return false }, idleWaitMax)
 	}
-	lease.steps.suspension = Release(errors.New("snoozed"), delay, scope)
+	lease.steps.suspension.cause = Release(errors.New("snoozed"), delay, scope)
 	return ErrSuspended
 }
 
@@ -337,7 +352,7 @@ func stepResult[T any](ctx context.Context, codec Codec, step *JobStep) (result 
 	plain, err := l.applyCodec(ctx, codec, Codec.Decode, step.Result)
 	if err != nil {
 		// The handler must not react to this, because the next attempt gets the result.
-		return result, l.steps.interrupt(fmt.Errorf("step %q: %w", step.Name, err))
+		return result, l.steps.abort(fmt.Errorf("step %q: %w", step.Name, err))
 	}
 	return decodeStep[T](step, plain)
 }

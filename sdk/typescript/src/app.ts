@@ -3,7 +3,7 @@ import { queuesOf } from "./builder.js";
 import { deriveIdempotencyKeys } from "./bytes.js";
 import { Boomerang, type CallOptions, checkCall } from "./client.js";
 import { type Codec, applyCodec, applyCodecToAll, decodeNested } from "./codec.js";
-import { Attempt, type JobContext, type Submit, permanentFailure } from "./context.js";
+import { Attempt, type JobContext, type Submit } from "./context.js";
 import {
   ENQUEUE_OPTIONS,
   type EnqueueOptions,
@@ -23,6 +23,7 @@ import { failureReport, successReport } from "./output.js";
 import { platform } from "./platform.js";
 import { isKey } from "./requests.js";
 import { type Rejection, decode, encode, stringify, toJson } from "./schema.js";
+import { permanentFailure } from "./step-errors.js";
 import type { Duration } from "./times.js";
 import { PREPARE, WORKER_OPTIONS, Worker, type WorkerOptions } from "./worker.js";
 

@@ -1,17 +1,34 @@
-// The context of a typed job's handler: durable steps, sleeps, waits and child jobs.
+// The context of a typed job's handler: durable steps, sleeps, waits and child jobs. It implements
+// docs/reference/step-rules.md.
 //
-// A "call" is one use of `step`, `sleep`, `wait` or `call*`. A "branch" is one of the handler's
-// concurrent chains of calls. `Attempt` follows two rules of docs/reference/job-steps.md:
+// Attempt. Each attempt runs the handler from the top, with a new `Attempt` as its context. An
+// operation is one use of `step`, `sleep`, `wait` or `call*`. It numbers its steps
+// (`StepNumbering`), and looks them up (`StepStore`). If they have not ended, it runs and records
+// them. Its outcome then passes through the `OutcomeQueue` and the `FailureGate` to the handler.
 //
-// - Retrying a failed job reopens a failed step, so that it runs again, unless the handler survived
-//   the failure: it recorded another step after seeing it. So a branch sees a failure only once the
-//   other branches are idle, and the failure that ends the job is recorded again, which reopens it.
-// - The SDK cannot see a branch that awaits something other than a call. If one reaches a step
-//   after the job was suspended, it wakes the job and raises its `linger`: how long later attempts
-//   stay idle before they suspend.
+// Branches. A branch is one of the handler's concurrent chains of operations, as in `Promise.all`.
+// The SDK cannot see a branch, only its operations, and whether their promises are awaited.
 //
-// Concurrent calls settle in the order in which their outcomes were first seen, so that a replay
-// takes the path of the first attempt.
+// Idle detection. An operation is active until its outcome leaves the queue. The attempt is idle
+// once none has been active for the length of a timer, which lets branches start their next ones.
+//
+// Suspension. If a step is pending or will be retried, its promise never settles. Once the attempt
+// is idle and such a promise is awaited, `run` abandons the handler, and the job is suspended. A
+// branch that was awaiting something else may reach a step after that. It then wakes the job and
+// raises its `linger`, which is how long later attempts must be idle before they suspend.
+//
+// Failure gating. The server counts a failed step as handled once another step is recorded after
+// it, and a manual retry of the job reopens only the other failures. A step of an unrelated branch
+// must not look like a fallback, so the handler sees a failure only when the attempt is idle. The
+// failures that end the job are recorded again, which marks them as unhandled.
+//
+// Invariants:
+//
+// 1. The handler sees only stored outcomes, and in the same order in every attempt.
+// 2. It sees no failure while a step's function runs or waits for its retry.
+// 3. No step starts after a fatal error, a snooze, a stop, or the end of the handler.
+// 4. A fatal error, a snooze or a step that will be retried keeps the job from completing, even if
+//    the handler catches everything and returns.
 import { utf8Length } from "./bytes.js";
 import { type ListSummary, matchItems, summarize, summaryName } from "./call-list.js";
 import { type Codec, CodecError, applyCodec, applyCodecToAll } from "./codec.js";
@@ -47,6 +64,19 @@ import {
   encode,
   toJson,
 } from "./schema.js";
+import {
+  ChildFailed,
+  InvalidSignal,
+  StepFailed,
+  describe,
+  failedStepsIn,
+  permanentFailure,
+  valuesOf,
+} from "./step-errors.js";
+import { StepNumbering } from "./step-numbering.js";
+import { FailureGate, OutcomeQueue } from "./step-outcomes.js";
+import { StepPromise } from "./step-promise.js";
+import { StepStore, keyOf } from "./step-store.js";
 import { type Duration, durationToWire, toMillis } from "./times.js";
 
 /** Keeps a request with many calls below the server's limit for a request body. */
@@ -56,9 +86,9 @@ const NESTING_WARNING_MS = 60_000;
 /** On a test node, how long a slow branch has to reach its stored steps. */
 const REPLAY_LINGER_MS = 3_000;
 const LINGER_MARGIN_MS = 100;
-/** Returned by a call's operation if its step has not ended. */
+/** Returned by an operation if its step has not ended. */
 const PENDING = Symbol("pending");
-/** Thrown by a call's operation if the attempt ended before the call. */
+/** Thrown by an operation that starts after the attempt has ended. */
 const TOO_LATE = Symbol("too late");
 
 export interface WaitOptions {
@@ -144,76 +174,8 @@ export interface JobContext extends Omit<Lease, "sleep"> {
   snooze(delay: Duration, options?: { scope?: "job" | "key" }): never;
 }
 
-/** For each `StepFailed`, the steps that a retry of the job reopens if that error ends it. */
-const failedSteps = new WeakMap<Error, StepId[]>();
-
-/** Searches an error, its causes, and the members of each `AggregateError`. */
-function failedStepsIn(error: unknown): StepId[] {
-  // Iterating over a set also visits what is added meanwhile, and a cycle adds nothing.
-  const parts = new Set([error]);
-  for (const part of parts) {
-    if (part instanceof Error) parts.add(part.cause);
-    if (part instanceof AggregateError) for (const member of part.errors) parts.add(member);
-  }
-  return [...parts].flatMap((part) => failedSteps.get(part as Error) ?? []);
-}
-
-/** A step has failed for the last time. Unless it is caught, the job fails permanently. */
-export class StepFailed extends JobFailure {
-  override readonly name: string = "StepFailed";
-  /** The step's name. */
-  readonly step: string;
-  /** The `name` of the function's error. */
-  readonly errorType: string | undefined;
-  readonly errorMessage: string;
-
-  constructor(step: JobStep) {
-    super([`${describe(step)} failed`, step.errorType, step.error].filter(Boolean).join(": "), {
-      permanent: true,
-    });
-    failedSteps.set(this, [{ kind: step.kind, name: step.name, occurrence: step.occurrence }]);
-    this.step = step.name;
-    this.errorType = step.errorType;
-    this.errorMessage = step.error ?? "";
-  }
-}
-
-/** A child job failed or was cancelled. */
-export class ChildFailed extends StepFailed {
-  override readonly name = "ChildFailed";
-  /** The child's job ID. Absent if the child could not be created. */
-  readonly child: string | undefined;
-
-  constructor(step: JobStep) {
-    super(step);
-    this.child = step.child;
-  }
-}
-
-/**
- * A signal's payload does not fit its schema. Unless it is caught, the job fails permanently. The
- * signal has ended its wait, so another wait gets the next one.
- */
-export class InvalidSignal extends JobFailure {
-  override readonly name = "InvalidSignal";
-
-  constructor(
-    /** The signal's name. */
-    readonly signal: string,
-    problem: string,
-  ) {
-    super(`signal "${signal}" does not fit its type: ${problem}`, { permanent: true });
-  }
-}
-
 /** Applies the enqueue middleware and the codec to jobs, and passes them on to `send`. */
 export type Submit = <T>(jobs: NewJob[], send: (jobs: NewJob[]) => Promise<T>) => Promise<T>;
-
-export const permanentFailure = (message: string) => new JobFailure(message, { permanent: true });
-
-const keyOf = ({ kind, name, occurrence }: StepId) => `${kind} ${occurrence} ${name}`;
-const describe = ({ kind, name, occurrence }: StepId) =>
-  `${kind === "run" ? "step" : kind} "${name}"${occurrence > 1 ? ` #${occurrence}` : ""}`;
 
 function timeFields(time: Duration | Date | undefined, option: string): object {
   if (time === undefined) return {};
@@ -240,143 +202,36 @@ interface StepOptions {
   retry?: Retry;
 }
 
-/** The uses of one kind and name of step in this attempt. */
-interface Uses {
-  count: number;
-  /** How many of them have a promise that has not settled. */
-  unsettled: number;
-  lastTurn: object;
+/** The operations of an attempt that have no result. */
+interface Operations {
+  /** Their steps have not ended, so their promises never settle. */
+  readonly pending: StepPromise<any>[];
+  readonly failed: { promise: StepPromise<any>; error: unknown }[];
 }
 
-/**
- * Numbers the steps that share a kind and name. A "turn" is one run of synchronous code. Steps that
- * start in one turn, as from `items.map`, or after the previous one has settled, have the same
- * order in every attempt. Any others belong to concurrent branches, and get no number.
- */
-class StepNumbering {
-  readonly #uses = new Map<string, Uses>();
-  #usesOfNewestCall: Uses[] = [];
-  /** Identifies the current turn, once it has numbered a step. */
-  #turn: object | undefined;
-
-  /** Assigns the next steps to a new call. Returns a function that marks them as settled. */
-  beginCall(): () => void {
-    const usesOfCall: Uses[] = (this.#usesOfNewestCall = []);
-    return () => {
-      for (const uses of usesOfCall) uses.unsettled -= 1;
-    };
-  }
-
-  /** Returns the step's occurrence, or `undefined` if a concurrent branch uses its name. */
-  next(kind: StepId["kind"], name: string): number | undefined {
-    if (!this.#turn) {
-      this.#turn = {};
-      void Promise.resolve().then(() => (this.#turn = undefined));
-    }
-    const key = `${kind} ${name}`;
-    const uses = this.#uses.get(key) ?? { count: 0, unsettled: 0, lastTurn: this.#turn };
-    if (uses.unsettled && uses.lastTurn !== this.#turn) return undefined;
-    uses.count += 1;
-    uses.unsettled += 1;
-    uses.lastTurn = this.#turn;
-    this.#uses.set(key, uses);
-    this.#usesOfNewestCall.push(uses);
-    return uses.count;
-  }
-
-  hasReached({ kind, name, occurrence }: StepId): boolean {
-    return occurrence <= this.countOf(kind, name);
-  }
-
-  countOf(kind: StepId["kind"], name: string): number {
-    return this.#uses.get(`${kind} ${name}`)?.count ?? 0;
-  }
+/** Outcomes of the attempt that apply even if the handler returns, highest priority first. */
+interface Overrides {
+  /** A misuse, or why a step could not run or be recorded. */
+  fatalError?: unknown;
+  snooze?: JobRelease;
+  /** The error of the first step that will be retried. */
+  stepError?: { error: unknown };
 }
 
-/**
- * The promise of a call. It reports when it is awaited, and each pair of callbacks that `then`
- * receives. Its rejection never counts as unhandled.
- */
-class StepPromise<T> extends Promise<T> {
-  isAwaited = false;
-  readonly resolve: (value: T) => void;
-  readonly #reject: (error: unknown) => void;
-  #isObserving = true;
-
-  static {
-    // `await` and the combinators read `constructor`. If it is `Promise`, they do not wrap the
-    // promise, so `then` receives the combinator's own callbacks.
-    Object.defineProperty(this.prototype, "constructor", {
-      get(this: StepPromise<unknown>) {
-        if (#isObserving in this && this.#isObserving) {
-          this.isAwaited = true;
-          this.onAwaited();
-        }
-        return Promise;
-      },
-    });
-  }
-
-  constructor(
-    private readonly onAwaited: () => void,
-    private readonly onThen: (callback: Function) => void,
-  ) {
-    let settlers!: [(value: T) => void, (error: unknown) => void];
-    super((...both) => (settlers = both));
-    [this.resolve, this.#reject] = settlers;
-  }
-
-  reject(error: unknown): void {
-    // This `catch` reads `constructor` too, but must not count as awaiting.
-    this.#isObserving = false;
-    this.catch(() => {});
-    this.#isObserving = true;
-    this.#reject(error);
-  }
-
-  override then<A, B>(
-    onValue?: ((value: T) => A | PromiseLike<A>) | null,
-    onError?: ((error: any) => B | PromiseLike<B>) | null,
-  ): Promise<A | B> {
-    if (onValue && onError) this.onThen(onValue);
-    return super.then(onValue, onError);
-  }
-}
-
-/** When a call has ended: the sequence of its last step, and that step's position. */
-type EndOrder = readonly [sequence: number, position: number];
-
-/**
- * A call's place in the order of outcomes. `settle` is absent while the outcome is being decoded,
- * or while it is being recorded. In that case, `order` is the earliest that the outcome can have.
- */
-interface EndedCall {
-  readonly order: EndOrder;
-  settle?: () => void;
-}
-
-/** A call whose outcome has a failure, or comes after one that the handler has not seen. */
-interface DeferredCall extends Required<EndedCall> {
-  readonly promise: StepPromise<any>;
-}
-
-/** Keeps `calls` sorted. */
-function insertInOrder<Call extends EndedCall>(calls: Call[], call: Call): void {
-  const [sequence, position] = call.order;
-  let index = calls.length;
-  for (; index > 0; index -= 1) {
-    const [otherSequence, otherPosition] = calls[index - 1]!.order;
-    if ((otherSequence - sequence || otherPosition - position) <= 0) break;
-  }
-  calls.splice(index, 0, call);
+interface HandlerState {
+  /** Absent while the handler runs. */
+  ending?: "returned" | "threw" | "suspended";
+  /** A `performance.now()` value. */
+  suspendedAt: number;
+  /** Makes `run` stop waiting for the handler, as if it had thrown `reason`. */
+  abandon?: (reason: unknown) => void;
 }
 
 /**
  * The context of one attempt.
  *
- * The promise of a step that is pending or will be retried never settles. Once no other step is
- * running or being recorded, `run` abandons the handler. Rejecting the promise instead would end
- * the process whenever a handler awaits its branches in turn, because the later rejections would be
+ * A suspension abandons the handler. Rejecting the pending promises instead would end the process
+ * whenever a handler awaits its branches one by one, because the later rejections would be
  * unhandled.
  */
 export class Attempt implements JobContext {
@@ -388,59 +243,35 @@ export class Attempt implements JobContext {
   readonly #lease: ActiveLease;
   readonly #submit: Submit;
   readonly #codec: Codec | undefined;
-  readonly #stored = new Map<string, JobStep>();
-  readonly #positions = new Map<string, number>();
+
+  // Steps.
+  readonly #store = new StepStore();
   readonly #numbering = new StepNumbering();
-  /** The steps of the call that is starting. */
-  #idsOfNewestCall: StepId[] = [];
+  /** The steps of the operation that is starting. */
+  #idsOfNewestOperation: StepId[] = [];
   /** The steps that a retry of the job has reopened, and that the handler has seen succeed. */
   readonly #recovered: JobStep[] = [];
 
-  // The calls, by state.
-  /** How many are running or being recorded. */
-  #activeCalls = 0;
-  readonly #pendingCalls: StepPromise<any>[] = [];
-  readonly #failedCalls: { promise: StepPromise<any>; error: unknown }[] = [];
-  /** Active calls, in the order of their outcomes. One of them settles per turn. */
-  readonly #endedCalls: EndedCall[] = [];
-  /** The entry in `#endedCalls` of each call that is being recorded, by one of its steps. */
-  readonly #placeholders = new Map<StepId, EndedCall>();
-  #latestSequence = 0;
-  #isTurnScheduled = false;
-  /** In order. They settle when no call is active, and no step waits for its retry. */
-  readonly #deferredFailures: DeferredCall[] = [];
-  /** Whether the handler has reached a step whose function a later attempt must run. */
-  #hasPendingRun = false;
-  /**
-   * The failures that no fallback has followed. A step that comes after the handler has seen one
-   * may be the fallback for all of them, as after `Promise.all`.
-   */
-  #unhandledFailures: StepId[] = [];
-  #hasSeenFailure = false;
-
-  // Suspension.
-  #suspensionTimer: ReturnType<typeof setTimeout> | undefined;
-  /** Makes `run` stop waiting for the handler, as if it had thrown `reason`. */
-  #abandonHandler!: (reason: unknown) => void;
-  #suspendedAt = 0;
+  // Outcomes and idle detection.
+  readonly #operations: Operations = { pending: [], failed: [] };
+  readonly #queue: OutcomeQueue = new OutcomeQueue(() => {
+    if (!this.#queue.activeOperations) this.#onNoActiveOperations?.();
+    this.#restartIdleTimer();
+  });
+  readonly #gate = new FailureGate();
+  #idleTimer: ReturnType<typeof setTimeout> | undefined;
 
   // Detection of misuse.
   /** The step whose function is on the call stack. */
   #executing: StepId | undefined;
   #lastThenCallback: Function | undefined;
 
-  // Outcomes that apply even if the handler returns normally, highest priority first.
-  /** A misuse, or why a step could not run or be recorded. */
-  #fatalError: unknown;
-  #snooze: JobRelease | undefined;
-  /** The error of the first step that will be retried. */
-  #stepError: { error: unknown } | undefined;
-
   // The end of the attempt.
+  readonly #handler: HandlerState = { suspendedAt: 0 };
+  readonly #overrides: Overrides = {};
   /** What the functions of steps have thrown. */
   readonly #thrownBySteps = new Set<unknown>();
-  #ending: "returned" | "threw" | "suspended" | undefined;
-  #onNoActiveCalls: (() => void) | undefined;
+  #onNoActiveOperations: (() => void) | undefined;
   readonly #cleanUps: (() => unknown)[] = [];
   #hasStartedCleanUp = false;
 
@@ -453,7 +284,7 @@ export class Attempt implements JobContext {
     this.#lease = lease;
     this.#submit = submit;
     this.#codec = codec;
-    for (const step of steps) this.#remember(step);
+    for (const step of steps) this.#store.put(step);
   }
 
   get signal(): AbortSignal {
@@ -470,13 +301,13 @@ export class Attempt implements JobContext {
 
   // These are arrow functions so that a handler can destructure its context.
   readonly step = (name: string, run: () => unknown, options: StepOptions = {}): Promise<any> =>
-    this.#startCall(async (failures) => {
+    this.#start(async (failures) => {
       checkOptions(options, "result", { retry: known.Retry });
       const id = this.#nextId("run", name);
-      const isDue = !this.#outcome(id) && !this.#stored.get(keyOf(id))?.inBackoff;
+      const isDue = !this.#store.outcome(id) && !this.#store.get(id)?.inBackoff;
       const executed = isDue ? await this.#execute(id, run, options) : undefined;
-      const step = this.#outcome(id);
-      this.#hasPendingRun ||= !step;
+      const step = this.#store.outcome(id);
+      this.#gate.hasPendingRun ||= !step;
       if (!step) return PENDING;
       if (step.state !== "failed") {
         const json = executed
@@ -489,7 +320,7 @@ export class Attempt implements JobContext {
     });
 
   readonly sleep: JobContext["sleep"] = (until, options = {}) =>
-    this.#startCall(async () => {
+    this.#start(async () => {
       const { name = "sleep" } = checkOptions(options, "name");
       return (await this.#sleepOrWait(this.#nextId("sleep", name), until, "sleep"))
         ? undefined
@@ -497,7 +328,7 @@ export class Attempt implements JobContext {
     });
 
   readonly wait = (signal: SignalDefinition | string, options: WaitOptions = {}): Promise<any> =>
-    this.#startCall(async () => {
+    this.#start(async () => {
       const { timeout } = checkOptions(options, "timeout");
       const { name, payload } = toSignal(signal);
       const step = await this.#sleepOrWait(this.#nextId("wait", name), timeout, "timeout");
@@ -525,7 +356,7 @@ export class Attempt implements JobContext {
 
   readonly snooze: JobContext["snooze"] = (delay, options = {}) => {
     const { scope } = checkOptions(options, "scope");
-    throw (this.#snooze ??= new JobRelease("snoozed", { delay, scope }));
+    throw (this.#overrides.snooze ??= new JobRelease("snoozed", { delay, scope }));
   };
 
   /** Calls the handler, lets its remaining steps finish, and checks how it ended. */
@@ -534,24 +365,25 @@ export class Attempt implements JobContext {
     let thrown: { error: unknown } | undefined;
     try {
       result = await new Promise((resolve, reject) => {
-        this.#abandonHandler = reject;
-        const wakeIfLate = () => this.#ending === "suspended" && this.#wake();
+        this.#handler.abandon = reject;
+        const wakeIfLate = () => this.#handler.ending === "suspended" && this.#wake();
         Promise.resolve(handler()).then(resolve, reject).then(wakeIfLate);
       });
     } catch (error) {
       thrown = { error };
     }
-    this.#ending ??= thrown ? "threw" : "returned";
-    clearTimeout(this.#suspensionTimer);
-    if (this.#activeCalls && !this.stopped) {
+    this.#handler.ending ??= thrown ? "threw" : "returned";
+    clearTimeout(this.#idleTimer);
+    if (this.#queue.activeOperations && !this.stopped) {
       await new Promise<void>((resolve) => {
-        this.#onNoActiveCalls = resolve;
+        this.#onNoActiveOperations = resolve;
         this.signal.addEventListener("abort", () => resolve());
       });
     }
     this.#hasStartedCleanUp = true;
     if (this.#cleanUps.length) await this.#cleanUp();
-    const stepsToReopen = thrown && !this.#fatalError ? this.#stepsToReopen(thrown.error) : [];
+    const stepsToReopen =
+      thrown && !this.#overrides.fatalError ? this.#stepsToReopen(thrown.error) : [];
     if (stepsToReopen.length)
       await this.#record(
         stepsToReopen[0]!,
@@ -570,45 +402,44 @@ export class Attempt implements JobContext {
     }
   }
 
-  /** The failures that the handler, which has thrown `error`, has not survived. */
+  /** The failures that the handler, which has thrown `error`, has not handled. */
   #stepsToReopen(error: unknown): StepId[] {
     // A stored step that this attempt has not reached may be the fallback for any failure.
     const hasReplayedAll = () =>
-      [...this.#stored.values()].every(
-        (step) => step.kind === "wait" || this.#numbering.hasReached(step),
-      );
-    const hasFailed = this.#ending === "threw" && !this.stopped && !(error instanceof JobRelease);
-    const others = hasFailed && hasReplayedAll() ? this.#unhandledFailures : [];
+      this.#store.all().every((step) => step.kind === "wait" || this.#numbering.hasReached(step));
+    const hasFailed =
+      this.#handler.ending === "threw" && !this.stopped && !(error instanceof JobRelease);
+    const others = hasFailed && hasReplayedAll() ? this.#gate.unhandled : [];
     const ids = [...failedStepsIn(error), ...others];
     return [...new Map(ids.map((id) => [keyOf(id), id])).values()];
   }
 
   /** Throws the attempt's outcome, unless the job is complete. `thrown` is the handler's error. */
   #throwUnlessComplete(thrown: { error: unknown } | undefined): void {
-    if (this.#fatalError) throw this.#fatalError;
-    const mustReachAllSteps = (!thrown || thrown.error instanceof Suspended) && !this.#snooze;
+    if (this.#overrides.fatalError) throw this.#overrides.fatalError;
+    const mustReachAllSteps =
+      (!thrown || thrown.error instanceof Suspended) && !this.#overrides.snooze;
     const unreached = mustReachAllSteps && this.#unreachedStep();
     if (unreached)
       throw permanentFailure(
         `a replay did not reach ${describe(unreached)}: step names and control flow must not vary`,
       );
     if (thrown) throw thrown.error;
-    if (this.#snooze) throw this.#snooze;
-    if (this.#stepError) throw this.#stepError.error;
-    // A call is still active only if the handler was told to stop, so this throws `Stopped`.
-    if (this.#activeCalls) this.check();
-    for (const { promise, error } of this.#failedCalls) if (!promise.isAwaited) throw error;
-    if (this.#pendingCalls.some(({ isAwaited }) => !isAwaited))
+    if (this.#overrides.snooze) throw this.#overrides.snooze;
+    if (this.#overrides.stepError) throw this.#overrides.stepError.error;
+    // An operation is still active only if the handler was told to stop, so this throws `Stopped`.
+    if (this.#queue.activeOperations) this.check();
+    for (const { promise, error } of this.#operations.failed) if (!promise.isAwaited) throw error;
+    if (this.#operations.pending.some(({ isAwaited }) => !isAwaited))
       throw permanentFailure("the handler returned without awaiting a sleep, wait or call");
   }
 
   /** On a test node, a stored step that this attempt has not reached. */
   #unreachedStep(): JobStep | undefined {
-    if (!this.#lease.replays || (this.#hasPendingRun && this.#deferredFailures.length))
-      return undefined;
-    return [...this.#stored.values()].find(
-      (step) => step.kind === "run" && !this.#numbering.hasReached(step),
-    );
+    if (!this.#lease.replays || this.#gate.holdsForLaterAttempt) return undefined;
+    return this.#store
+      .all()
+      .find((step) => step.kind === "run" && !this.#numbering.hasReached(step));
   }
 
   async #cleanUp(): Promise<void> {
@@ -624,121 +455,61 @@ export class Attempt implements JobContext {
   /** Makes the next attempt start at once, and wait for the branch that was too late. */
   #wake(): void {
     // The branch needed this attempt's linger plus its lateness. Allow it twice that.
-    const neededMs = this.#lease.lingerMs + performance.now() - this.#suspendedAt;
+    const neededMs = this.#lease.lingerMs + performance.now() - this.#handler.suspendedAt;
     this.#lease.wake(2 * neededMs + LINGER_MARGIN_MS);
   }
 
   /**
-   * Runs a call. `operation` starts synchronously, so steps are numbered in call order. It adds the
-   * stored failures that its outcome contains to `failures`.
+   * Runs an operation, and returns the handler's promise for it. `operation` starts synchronously,
+   * so steps are numbered in the handler's order. It adds its failed steps to `failures`.
    */
-  #startCall<T>(operation: (failures: StepId[]) => Promise<T | typeof PENDING>): Promise<T> {
-    const promise = new StepPromise<T>(this.#scheduleSuspension, this.#rejectRace);
-    const markSettled = this.#numbering.beginCall();
-    const ids: StepId[] = (this.#idsOfNewestCall = []);
+  #start<T>(operation: (failures: StepId[]) => Promise<T | typeof PENDING>): Promise<T> {
+    const promise = new StepPromise<T>(this.#restartIdleTimer, this.#rejectRace);
+    const markSettled = this.#numbering.beginOperation();
+    const ids: StepId[] = (this.#idsOfNewestOperation = []);
     const failures: StepId[] = [];
-    this.#activeCalls += 1;
-    this.#scheduleSuspension();
-    const outcome = operation(failures);
-    // A replayed call takes its place at once, because decoding its outcome may take longer than
-    // that of a later call.
-    const isReplayed = ids.length > 0 && ids.every((id) => this.#outcome(id));
-    const replayed = isReplayed ? { order: this.#endOrder(ids) } : undefined;
-    if (replayed) insertInOrder(this.#endedCalls, replayed);
+    this.#queue.activeOperations += 1;
+    this.#restartIdleTimer();
+    const result = operation(failures);
+    // A replayed outcome takes its place in the queue at once, because decoding it may take longer
+    // than decoding a later one.
+    const isReplayed = ids.length > 0 && ids.every((id) => this.#store.outcome(id));
+    const reserved = isReplayed ? this.#queue.reserve(this.#store.orderOf(ids)) : undefined;
+    /** Without `settlePromise`, the branch never continues. */
     const end = (settlePromise?: () => void) => {
-      const call: EndedCall = replayed ?? { order: this.#endOrder(ids) };
-      if (!replayed) insertInOrder(this.#endedCalls, call);
-      for (const id of ids) this.#removePlaceholder(id);
-      const settle = () => {
-        markSettled();
-        this.#noteRecovered(ids);
-        this.#hasSeenFailure ||= failures.length > 0;
-        settlePromise!();
-      };
-      // Without `settlePromise`, the branch never continues.
-      call.settle = () => {
+      const outcome = reserved ?? this.#queue.reserve(this.#store.orderOf(ids));
+      this.#queue.markReady(outcome, ids, () => {
         if (!settlePromise) return;
-        this.#unhandledFailures.push(...failures);
-        if (failures.length || this.#endsAfterDeferredFailure(ids, call.order))
-          insertInOrder(this.#deferredFailures, { order: call.order, settle, promise });
-        else settle();
-      };
-      if (this.#activeCalls === 1) this.#settleNextCall();
-      else this.#scheduleTurn();
+        const deliver = () => {
+          markSettled();
+          this.#noteRecovered(ids);
+          settlePromise();
+        };
+        this.#gate.admit({ order: outcome.order, deliver, promise }, ids, failures);
+      });
     };
-    outcome.then(
+    result.then(
       (value) => {
         if (value !== PENDING) return end(() => promise.resolve(value));
-        this.#pendingCalls.push(promise);
+        this.#operations.pending.push(promise);
         end();
       },
       (error: unknown) => {
         if (error === TOO_LATE) return end();
         // An interrupted step can fail with any error. The stop is then the attempt's outcome.
         if (this.stopped && !(error instanceof JobFailure || error instanceof JobRelease))
-          this.#fatalError ??= error ?? this.signal.reason;
+          this.#overrides.fatalError ??= error ?? this.signal.reason;
         // A handler that fell back after an outage would take another path in its next attempt.
-        if (error instanceof CodecError) this.#fatalError ??= error;
-        this.#failedCalls.push({ promise, error });
+        if (error instanceof CodecError) this.#overrides.fatalError ??= error;
+        this.#operations.failed.push({ promise, error });
         end(() => promise.reject(error));
       },
     );
     return promise;
   }
 
-  #removePlaceholder(id: StepId): void {
-    const placeholder = this.#placeholders.get(id);
-    if (placeholder) this.#endedCalls.splice(this.#endedCalls.indexOf(placeholder), 1);
-    this.#placeholders.delete(id);
-  }
-
-  /** Branches continue in separate turns, so that `StepNumbering` can tell them apart. */
-  #scheduleTurn(): void {
-    if (this.#isTurnScheduled || !this.#endedCalls[0]?.settle) return;
-    this.#isTurnScheduled = true;
-    (platform.setImmediate ?? setTimeout)(() => {
-      this.#isTurnScheduled = false;
-      this.#settleNextCall();
-    });
-  }
-
-  #settleNextCall(): void {
-    if (!this.#endedCalls[0]?.settle) return;
-    this.#endedCalls.shift()!.settle!();
-    this.#activeCalls -= 1;
-    if (!this.#activeCalls) this.#onNoActiveCalls?.();
-    this.#scheduleSuspension();
-    this.#scheduleTurn();
-  }
-
-  /**
-   * Whether a sleep, wait or child was pending when another branch's step failed. The handler saw
-   * that failure first, and may have told this branch to stop.
-   */
-  #endsAfterDeferredFailure(ids: StepId[], [sequence]: EndOrder): boolean {
-    const first = this.#deferredFailures[0];
-    return first !== undefined && ids[0]?.kind !== "run" && first.order[0] < sequence;
-  }
-
-  #endOrder(ids: StepId[]): EndOrder {
-    let sequence = 0;
-    let position = 0;
-    for (const key of ids.map(keyOf)) {
-      sequence = Math.max(sequence, this.#stored.get(key)?.sequence ?? 0);
-      position = Math.max(position, this.#positions.get(key) ?? 0);
-    }
-    return [sequence, position];
-  }
-
-  #remember(step: JobStep): void {
-    const key = keyOf(step);
-    this.#stored.set(key, step);
-    this.#latestSequence = Math.max(this.#latestSequence, step.sequence ?? 0);
-    if (!this.#positions.has(key)) this.#positions.set(key, this.#positions.size);
-  }
-
   #noteRecovered(ids: StepId[]): void {
-    for (const step of ids.map((id) => this.#stored.get(keyOf(id))))
+    for (const step of ids.map((id) => this.#store.get(id)))
       if (step?.previouslyFailed && step.state === "succeeded") this.#recovered.push(step);
   }
 
@@ -746,14 +517,14 @@ export class Attempt implements JobContext {
    * Fails the job if the stored call `id` was the handler's reaction to a failure that is gone. The
    * handler has not chosen its name, and now probably wants another child.
    */
-  #rejectStaleCall(id: StepId): void {
-    const started = this.#stored.get(keyOf(id))?.started;
+  #rejectStaleFallback(id: StepId): void {
+    const started = this.#store.get(id)?.started;
     const cause = this.#recovered.find(
       ({ name, previouslyFailed, ended }) =>
         started && name !== id.name && previouslyFailed! <= started && started < ended!,
     );
     if (cause)
-      throw (this.#fatalError ??= permanentFailure(
+      throw (this.#overrides.fatalError ??= permanentFailure(
         `${describe(id)} was stored after ${describe(cause)} had failed, but that step has now ` +
           "succeeded; give this call a new name to start another child, or its current name to " +
           "keep the stored one",
@@ -764,7 +535,7 @@ export class Attempt implements JobContext {
   readonly #rejectRace = (callback: Function): void => {
     if (callback === this.#lastThenCallback && !callback.name) {
       const advice = "use the timeout of a wait, or race inside one step";
-      throw (this.#fatalError ??= permanentFailure(
+      throw (this.#overrides.fatalError ??= permanentFailure(
         "Promise.race or Promise.any over steps could pick another winner in the next " +
           `attempt; ${advice}`,
       ));
@@ -773,39 +544,39 @@ export class Attempt implements JobContext {
   };
 
   /**
-   * Restarts the idle timer. When it fires, it delivers a deferred failure, or else suspends the
-   * job. While a call is active, the timer only warns of a nested step, and only without
-   * `platform.scope`, with which `#nextId` detects those.
+   * When the timer fires, it releases a failure from the gate, or else suspends the job. While an
+   * operation is active, it only warns of a nested step, and only without `platform.scope`, with
+   * which `#nextId` detects those.
    */
-  readonly #scheduleSuspension = (): void => {
-    clearTimeout(this.#suspensionTimer);
-    if (this.#ending || (this.#activeCalls && platform.scope)) return;
-    const hasFailureToShow = this.#deferredFailures.length > 0 && !this.#hasPendingRun;
+  readonly #restartIdleTimer = (): void => {
+    clearTimeout(this.#idleTimer);
+    if (this.#handler.ending || (this.#queue.activeOperations && platform.scope)) return;
+    const hasFailureToRelease = this.#gate.canRelease;
     const isBlocked =
-      this.#pendingCalls.some(({ isAwaited }) => isAwaited) ||
-      this.#deferredFailures.some(({ promise }) => promise.isAwaited);
-    if (!hasFailureToShow && !isBlocked) return;
+      this.#operations.pending.some(({ isAwaited }) => isAwaited) || this.#gate.blocksBranch;
+    if (!hasFailureToRelease && !isBlocked) return;
     const onIdle = () => {
-      if (this.#activeCalls)
+      if (this.#queue.activeOperations)
         return this.#lease.warn(
           "a step is still running; " +
             "if it contains a sleep, wait or call, it never ends, so move that out",
         );
-      if (hasFailureToShow) {
-        this.#deferredFailures.shift()!.settle();
-        return this.#scheduleSuspension();
+      if (hasFailureToRelease) {
+        this.#gate.releaseNext();
+        return this.#restartIdleTimer();
       }
-      this.#ending = "suspended";
-      this.#suspendedAt = performance.now();
-      this.#abandonHandler(
-        this.#snooze ?? (this.#stepError ? this.#stepError.error : new Suspended()),
+      this.#handler.ending = "suspended";
+      this.#handler.suspendedAt = performance.now();
+      this.#handler.abandon!(
+        this.#overrides.snooze ??
+          (this.#overrides.stepError ? this.#overrides.stepError.error : new Suspended()),
       );
     };
     const lingerMs = Math.max(this.#lease.lingerMs, this.#unreachedStep() ? REPLAY_LINGER_MS : 0);
     // The timer lets the branches whose steps have just ended start their next ones.
-    this.#suspensionTimer = setTimeout(
+    this.#idleTimer = setTimeout(
       onIdle,
-      this.#activeCalls ? NESTING_WARNING_MS : hasFailureToShow ? 0 : lingerMs,
+      this.#queue.activeOperations ? NESTING_WARNING_MS : hasFailureToRelease ? 0 : lingerMs,
     );
   };
 
@@ -816,17 +587,18 @@ export class Attempt implements JobContext {
     const step = platform.scope?.getStore()?.step;
     const outer = step?.attempt === this ? step.id : this.#executing;
     if (outer)
-      throw (this.#fatalError ??= permanentFailure(
+      throw (this.#overrides.fatalError ??= permanentFailure(
         `${describe(outer)} uses another step, sleep, wait or call; move that out of its function`,
       ));
     if (typeof name !== "string")
       throw new TypeError(
         `the name of a step or signal must be a string, but is of type ${typeof name}`,
       );
-    if (this.#fatalError || this.#snooze) throw this.#fatalError ?? this.#snooze;
-    if (this.#ending) {
-      if (this.#ending === "suspended") this.#wake();
-      else if (this.#ending === "returned") {
+    if (this.#overrides.fatalError || this.#overrides.snooze)
+      throw this.#overrides.fatalError ?? this.#overrides.snooze;
+    if (this.#handler.ending) {
+      if (this.#handler.ending === "suspended") this.#wake();
+      else if (this.#handler.ending === "returned") {
         this.#lease.warn(
           "step skipped",
           new Error(
@@ -843,27 +615,14 @@ export class Attempt implements JobContext {
       const problem =
         "is used by concurrent branches, whose results could be swapped in the next attempt; " +
         "give each its own name";
-      throw (this.#fatalError ??= permanentFailure(
+      throw (this.#overrides.fatalError ??= permanentFailure(
         `${describe({ kind, name, occurrence: 1 })} ${problem}`,
       ));
     }
     const id = { kind, name, occurrence };
-    this.#idsOfNewestCall.push(id);
-    if (this.#hasSeenFailure) this.#unhandledFailures = [];
-    this.#hasSeenFailure = false;
+    this.#idsOfNewestOperation.push(id);
+    this.#gate.onStep();
     return id;
-  }
-
-  /** The stored step, if it has ended. */
-  #outcome(id: StepId): JobStep | undefined {
-    const step = this.#stored.get(keyOf(id));
-    return step?.state === "pending" ? undefined : step;
-  }
-
-  /** Whether the server has a pending step's arguments. One with an error must start again. */
-  #isStarted(id: StepId): boolean {
-    const step = this.#stored.get(keyOf(id));
-    return step !== undefined && !step.error;
   }
 
   /** Calls a step's function and records its outcome. Resolves to its result or error. */
@@ -878,9 +637,9 @@ export class Attempt implements JobContext {
     try {
       value = await this.#callStepFunction(id, run);
     } catch (error) {
-      if (error instanceof JobRelease) throw (this.#snooze ??= error);
-      if (this.#fatalError) throw this.#fatalError;
-      if (this.stopped) throw (this.#fatalError = this.signal.reason);
+      if (error instanceof JobRelease) throw (this.#overrides.snooze ??= error);
+      if (this.#overrides.fatalError) throw this.#overrides.fatalError;
+      if (this.stopped) throw (this.#overrides.fatalError = this.signal.reason);
       thrown = { error };
       this.log(`${describe(id)} failed: ${stackOf(error) ?? String(error)}`, { stderr: true });
     }
@@ -889,7 +648,7 @@ export class Attempt implements JobContext {
     const { error } = thrown;
     this.#thrownBySteps.add(error);
     await this.#recordRun(id, elapsed, () => stepFailure(error, options.retry));
-    if (!this.#outcome(id)) this.#stepError ??= thrown;
+    if (!this.#store.outcome(id)) this.#overrides.stepError ??= thrown;
     return thrown;
   }
 
@@ -907,7 +666,7 @@ export class Attempt implements JobContext {
       permanentFailure(`invalid result of ${describe(id)}: ${problem}`);
     let invalid: unknown;
     const json = await encode(schema, value, reject).catch((error: unknown) => {
-      invalid = this.#fatalError ??= error;
+      invalid = this.#overrides.fatalError ??= error;
       return toJson(value, reject);
     });
     const stored = await this.#lease.retry(
@@ -925,7 +684,7 @@ export class Attempt implements JobContext {
     try {
       outcome = buildOutcome();
     } catch (error) {
-      throw (this.#fatalError ??= permanentFailure(
+      throw (this.#overrides.fatalError ??= permanentFailure(
         `${describe(id)} cannot be stored: ${(error as Error).message}`,
       ));
     }
@@ -950,15 +709,15 @@ export class Attempt implements JobContext {
     time: Duration | Date | undefined,
     option: string,
   ): Promise<JobStep | undefined> {
-    if (!this.#outcome(id))
+    if (!this.#store.outcome(id))
       await this.#record(id, [
         JSON.stringify({
           ...id,
           stays_pending: true,
-          ...(!this.#isStarted(id) && timeFields(time, option)),
+          ...(!this.#store.isStarted(id) && timeFields(time, option)),
         }),
       ]);
-    return this.#outcome(id);
+    return this.#store.outcome(id);
   }
 
   /** `isList` is false for `call`, whose only payload needs no matching. */
@@ -969,17 +728,17 @@ export class Attempt implements JobContext {
     isList: boolean,
     read: (results: PromiseSettledResult<any>[]) => T,
   ): Promise<T> {
-    return this.#startCall(async (failures) => {
+    return this.#start(async (failures) => {
       const { name = definition.name, ...settings } = checkOptions(options, CHILD_OPTIONS, "name");
       const payloads = [...items];
       const first = this.#numbering.countOf("call", name) + 1;
       const ids = payloads.map(() => this.#nextId("call", name));
-      if (options.name === undefined) for (const id of ids) this.#rejectStaleCall(id);
+      if (options.name === undefined) for (const id of ids) this.#rejectStaleFallback(id);
       const summaryId = isList && this.#nextId("run", summaryName(name));
       // The summary is not an outcome that the handler sees.
-      if (summaryId) this.#idsOfNewestCall.pop();
-      const open = ids.filter((id) => !this.#outcome(id));
-      const unstarted = open.filter((id) => !this.#isStarted(id));
+      if (summaryId) this.#idsOfNewestOperation.pop();
+      const unfinished = ids.filter((id) => !this.#store.outcome(id));
+      const unstarted = unfinished.filter((id) => !this.#store.isStarted(id));
       const current = summaryId && summarize(first, payloads);
       const match = () => (current ? this.#matchItems(name, ids, summaryId, current) : ids);
       /** The step of each payload. */
@@ -991,15 +750,16 @@ export class Attempt implements JobContext {
         );
         for (const request of splitBySize([
           ...summarySteps,
-          ...open.map((id) => JSON.stringify({ ...id, stays_pending: true, job: jobs.get(id) })),
+          ...unfinished.map((id) =>
+            JSON.stringify({ ...id, stays_pending: true, job: jobs.get(id) }),
+          ),
         ])) {
           this.check();
-          await this.#record(open[0]!, request);
+          await this.#record(unfinished[0]!, request);
         }
       };
       if (unstarted.length) {
-        const isNewList =
-          summaryId && ![summaryId, ...ids].some((id) => this.#stored.has(keyOf(id)));
+        const isNewList = summaryId && ![summaryId, ...ids].some((id) => this.#store.get(id));
         // New payloads are encoded without an `await`, after which the handler may change them.
         matched = isList && !isNewList ? await match() : ids;
         const payloadOf = new Map(matched.map((id, index) => [id, payloads[index]]));
@@ -1016,10 +776,10 @@ export class Attempt implements JobContext {
           ),
           record,
         );
-      } else if (open.length) await record([]);
-      if (ids.some((id) => !this.#outcome(id))) return PENDING;
+      } else if (unfinished.length) await record([]);
+      if (ids.some((id) => !this.#store.outcome(id))) return PENDING;
       matched ??= await match();
-      const steps = matched.map((id) => this.#outcome(id)!);
+      const steps = matched.map((id) => this.#store.outcome(id)!);
       const results = await applyCodecToAll(
         this.#codec,
         "decode",
@@ -1049,10 +809,10 @@ export class Attempt implements JobContext {
     summaryId: StepId,
     current: ListSummary,
   ): Promise<StepId[]> {
-    const stored = await applyCodec(this.#codec, "decode", this.#outcome(summaryId)?.result);
-    const calls = ids.map((id) => this.#stored.get(keyOf(id)));
+    const stored = await applyCodec(this.#codec, "decode", this.#store.outcome(summaryId)?.result);
+    const calls = ids.map((id) => this.#store.get(id));
     const reject = (change: string) =>
-      (this.#fatalError ??= permanentFailure(
+      (this.#overrides.fatalError ??= permanentFailure(
         `call "${name}": the list has changed since an earlier attempt: ${change}; ` +
           "restore it and retry the job, and in new code build the list in a step",
       )) as Error;
@@ -1064,33 +824,16 @@ export class Attempt implements JobContext {
   /** Records encoded steps in one request. Errors name the step `id`. */
   async #record(id: StepId, steps: string[]): Promise<void> {
     // Responses can overtake each other, so outcomes that arrive meanwhile wait for this one.
-    if (!this.#placeholders.has(id)) {
-      const placeholder = { order: [this.#latestSequence, Number.MAX_SAFE_INTEGER] as const };
-      this.#placeholders.set(id, placeholder);
-      insertInOrder(this.#endedCalls, placeholder);
-    }
+    this.#queue.addPlaceholder(id, this.#store.latestSequence);
     try {
-      for (const step of await this.#lease.recordSteps(steps)) this.#remember(step);
+      for (const step of await this.#lease.recordSteps(steps)) this.#store.put(step);
     } catch (error) {
       const isPermanent = error instanceof InvalidRequest;
-      throw (this.#fatalError ??= isPermanent
+      throw (this.#overrides.fatalError ??= isPermanent
         ? permanentFailure(`${describe(id)} cannot be stored: ${error.message}`)
         : error);
     }
   }
-}
-
-/** Throws the first failure, which then stands for all of them. */
-function valuesOf<T>(results: PromiseSettledResult<T>[]): T[] {
-  const failures: ChildFailed[] = results.flatMap((result) =>
-    result.status === "rejected" ? [result.reason] : [],
-  );
-  if (!failures[0]) return results.map((result) => (result as PromiseFulfilledResult<T>).value);
-  failedSteps.set(
-    failures[0],
-    failures.flatMap((failure) => failedSteps.get(failure)!),
-  );
-  throw failures[0];
 }
 
 function* splitBySize(steps: string[]): Generator<string[]> {

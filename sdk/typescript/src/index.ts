@@ -32,14 +32,8 @@ export type {
   RunCallOptions,
 } from "./client.js";
 export { type Codec, CodecError } from "./codec.js";
-export {
-  type CallStepOptions,
-  ChildFailed,
-  InvalidSignal,
-  type JobContext,
-  StepFailed,
-  type WaitOptions,
-} from "./context.js";
+export { type CallStepOptions, type JobContext, type WaitOptions } from "./context.js";
+export { ChildFailed, InvalidSignal, StepFailed } from "./step-errors.js";
 export type { KeyProvider, ProvidedKey } from "./credentials.js";
 export {
   type ChildOptions,
