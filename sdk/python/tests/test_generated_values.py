@@ -16,7 +16,7 @@ from enum import Enum, Flag, IntEnum
 from functools import partial
 from pathlib import Path
 from types import GenericAlias
-from typing import Any, Generic, Literal, NamedTuple, Optional, TypeVar, Union
+from typing import Annotated, Any, Generic, Literal, NamedTuple, Optional, TypeVar, Union
 from uuid import UUID, uuid4
 from zoneinfo import ZoneInfo
 
@@ -25,7 +25,7 @@ import pytest
 from hypothesis import HealthCheck, example, given, settings, strategies as st
 from pydantic import BaseModel, Field, SecretBytes, SecretStr
 
-from boomerang_sdk import ValidationError, _framework, _requests, _step_values, _values
+from boomerang_sdk import ValidationError, _requests, _step_values, _values
 from boomerang_sdk._step_values import step_converter
 from boomerang_sdk._values import Converter, at, converter
 
@@ -251,26 +251,18 @@ def test_step_result_arrives_with_or_without_its_annotation(case: Case, is_hidde
     assert fingerprint(arrived) == fingerprint(value)
 
 
-def test_unset_field_is_sent_and_marked_if_its_default_restores_it() -> None:
+def test_unset_field_is_sent_unless_its_default_restores_it() -> None:
     kind = model(
         int,
         0,
         tag=(Literal["a"], "a"),
         id=(UUID, Field(default_factory=uuid4)),
         changed=(list[int], []),
-        secret=(SecretStr, SecretStr("sk-123")),
-        excluded=(int, Field(0, exclude=True)),
-        infinite=(float, math.inf),
+        omitted=(Literal["a", "b"], "a"),
     )
     value = kind()
     value.changed.append(1)
-    assert converter(kind).encode(value) == {
-        "item": 0,
-        "tag": "a",
-        "id": str(value.id),
-        "changed": [1],
-        "$defaulted": ["item"],
-    }
+    assert converter(kind).encode(value) == {"tag": "a", "id": str(value.id), "changed": [1]}
 
 
 def replayed(value: Any, old: Any, new: Any, convert: Any = step_converter) -> Any:
@@ -281,11 +273,9 @@ def replayed(value: Any, old: Any, new: Any, convert: Any = step_converter) -> A
     return convert(new).decode(stored)
 
 
-@pytest.mark.parametrize("convert", [converter, step_converter, lambda _: step_converter(Any)])
+@pytest.mark.parametrize("convert", [step_converter, lambda _: step_converter(Any)])
 @pytest.mark.parametrize("default", [{"default": "paid"}, {}])
-@pytest.mark.parametrize(
-    "alias", [{}, {"alias": "Plan"}, {"serialization_alias": "Plan"}, {"validation_alias": "Plan"}]
-)
+@pytest.mark.parametrize("alias", [{}, {"alias": "Plan"}])
 @pytest.mark.parametrize(
     "wrap",
     [
@@ -296,7 +286,7 @@ def replayed(value: Any, old: Any, new: Any, convert: Any = step_converter) -> A
         lambda hint, value: root_model(GenericAlias(list, hint), [value]),
     ],
 )
-def test_stored_value_outlives_its_default(
+def test_step_result_outlives_its_default(
     convert: Any, default: Any, alias: Any, wrap: Any
 ) -> None:
     def version(**default: Any) -> Any:
@@ -312,25 +302,54 @@ def test_stored_value_outlives_its_default(
     has_default = bool(default)
     old, new = version(default="free"), version(**default)
     old_hint, value = wrap(old, old())
-    new_hint, expected = wrap(new, new.model_construct(set(), plan="free"))
+    new_hint, expected = wrap(new, new.model_construct(set() if default else {"plan"}, plan="free"))
     new_hint.__name__ = old_hint.__name__
     assert fingerprint(replayed(value, old_hint, new_hint, convert)) == fingerprint(expected)
 
 
-def test_changed_default_keeps_a_batch_idempotent() -> None:
-    def key(kind: Any) -> str:
-        job: Any = {"payload": converter(kind).encode(kind())}
-        _framework.derive_idempotency_keys("batch", [job])
-        return str(job["idempotency_key"])
+@pytest.mark.parametrize(
+    "field",
+    [
+        (SecretStr, "sk-123"),
+        (SecretStr, SecretStr("sk-123")),
+        (Any, [SecretStr("sk-123")]),
+        (str, Field("sk-123", repr=False)),
+        (str, Field("sk-123", exclude=True)),
+        (Annotated[str, pydantic.PlainSerializer(lambda _: "redacted")], "sk-123"),
+        instance(model(str, Field(repr=False)), "sk-123"),
+        (int, None),
+        (int, Field(0, gt=0)),
+        (float, math.inf),
+    ],
+)
+def test_step_omits_a_secret_or_invalid_default(field: Any) -> None:
+    alone = model(*field)
+    assert step_converter(alone).encode(alone()) == {}
+    old, new = (model(*field, plan=(str, plan)) for plan in ("free", "paid"))
+    assert "sk-123" not in json.dumps(step_converter(old).encode(old()))
+    assert vars(replayed(old(), old, new)) == vars(old())
 
-    assert key(model(int, 1)) == key(model(int, 2))
+
+def test_stored_default_passes_through_its_serializer() -> None:
+    cents = Annotated[
+        int,
+        pydantic.BeforeValidator(lambda units: units * 100),
+        pydantic.PlainSerializer(lambda cents: cents // 100),
+    ]
+    old = model(cents, 500)
+    assert replayed(old(), old, model(cents, 700)).item == 500
 
 
-@pytest.mark.parametrize("hint", [Any, dict[str, Any], dict[str, int], record(int)])
-def test_unset_field_passes_through_other_types(hint: Any) -> None:
+def test_stored_defaults_keep_the_order_of_a_dictionary() -> None:
     kind = model(int, 1)
-    passed = converter(hint).encode(converter(hint).decode(converter(kind).encode(kind())))
-    assert transferred(converter(model(int, 2)), passed).item == 1
+    hint = GenericAlias(dict, (str, kind))
+    assert list(replayed({"b": kind(item=2), "a": kind()}, hint, hint)) == ["b", "a"]
+
+
+def test_stored_default_that_no_longer_fits_is_dropped() -> None:
+    old = model(Optional[int], None)
+    assert replayed(old(), old, model(int, 2)).item == 2
+    assert replayed(old(), old, model(Optional[int], 2)).item is None
 
 
 def test_unset_fields_are_sent_if_they_tell_a_union_apart() -> None:
@@ -365,7 +384,7 @@ def test_stored_field_gets_its_new_type(create: Any, hint: Any, item: Any, conve
     expected = new(item=item, total=Decimal("9.90"))
     arrived = replayed(value, old, new, convert)
     assert (type(arrived), repr(arrived)) == (new, repr(expected))
-    with pytest.raises(ValidationError, match="total"):
+    with pytest.raises(ValidationError, match=r"total|\[1\]"):
         replayed(value, old, unfit, convert)
 
 
@@ -389,10 +408,11 @@ def test_result_of_a_lambda_gets_its_declared_type() -> None:
     assert step_converter(GenericAlias(list, new)).decode(stored) == [new(item=1)]
 
 
-@each_record_type
+@pytest.mark.parametrize("kind", ["dataclass", "slots", "model"])
 @each_stored_form
 @pytest.mark.parametrize("convert", [step_converter, lambda _: step_converter(Any)])
-def test_removed_field_is_ignored(create: Any, hint: Any, item: Any, convert: Any) -> None:
+def test_removed_field_is_ignored(kind: str, hint: Any, item: Any, convert: Any) -> None:
+    create = RECORD_TYPES[kind]
     old = create("Receipt", [("removed", str), ("item", hint)])
     new = create("Receipt", [("item", hint)])
     arrived = replayed(old(removed="a", item=item), old, new, convert)

@@ -164,13 +164,13 @@ def test_decoding_accepts_other_producers() -> None:
     assert converter(Order).decode(wire) == ORDER
 
 
-def test_named_tuple_is_stored_by_name() -> None:
+def test_named_tuple_is_a_list() -> None:
     class Point(NamedTuple):
         x: int
         y: int = 0
 
-    assert converter(Point).encode(Point(1, 2)) == {"x": 1, "y": 2}
-    assert converter(list[Point]).decode([{"x": 1, "z": 3}, [1, 2]]) == [Point(1), Point(1, 2)]
+    assert converter(Point).encode(Point(1, 2)) == [1, 2]
+    assert converter(Point).decode([1, 2]) == Point(1, 2)
 
 
 def test_result_type_comes_from_the_annotation() -> None:

@@ -184,9 +184,7 @@ def derive_idempotency_keys(key: str, jobs: list[NewJob]) -> None:
     """
     counts: Counter[str] = Counter()
     for job in jobs:
-        # A deployment may have changed a default since the first call.
-        payload = _values.omit_defaults(job.get("payload"))
-        text = json.dumps([job.get("handler"), payload], sort_keys=True)
+        text = json.dumps([job.get("handler"), job.get("payload")], sort_keys=True)
         digest = hashlib.sha256(text.encode()).hexdigest()[:32]
         counts[digest] += 1
         job["idempotency_key"] = f"{key}:{digest}:{counts[digest]}"

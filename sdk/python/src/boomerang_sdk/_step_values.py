@@ -3,8 +3,9 @@
 A lambda or a wrapper hides the annotation, and the step must not fail for that once its function
 has had its effect. The stored form is `{"$type": "module:name", FORM: ...}`, with one of:
 
-- `value`: the JSON for that type, as in a payload. `zones` has the time zones that it lacks. If
-  only those keep the annotation from describing the result, `$type` is `declared`;
+- `value`: the JSON for that type, as in a payload. `zones` has the time zones that it lacks, and
+  `defaults` the unset fields of its Pydantic models, because a deployment may change their
+  defaults. If the annotation describes the result except for those, `$type` is `declared`;
 - `items`: the contents of a collection, or of a value that JSON would change;
 - `attributes`: the state of a dataclass, model or named tuple that JSON would change. A model's
   `model_fields_set` is in `set`.
@@ -24,7 +25,7 @@ import dataclasses
 import sys
 import typing
 from collections import Counter, OrderedDict, defaultdict, deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from datetime import datetime, timedelta, timezone
 from functools import lru_cache, partial
@@ -160,43 +161,164 @@ def _fits(value: Any, hint: Any) -> bool:
     return True
 
 
-def _map_datetimes(value: Any, convert: Callable[[datetime], datetime]) -> Any:
-    """Returns a copy with each `datetime` converted."""
+def _map(value: Any, convert: Callable[[Any], Any]) -> Any:
+    """Returns a copy with each part converted. `convert` may change the records that it gets."""
     kind = type_of(value)
-    if kind is datetime:
-        return convert(value)
     if kind is dict:
-        return dict(_map_datetimes(list(value.items()), convert))
-    if kind in (list, tuple, set, frozenset) or is_named_tuple(kind):
-        return getattr(kind, "_make", type(value))(_map_datetimes(item, convert) for item in value)
-    if _is_record(kind):
+        value = {_map(key, convert): _map(item, convert) for key, item in value.items()}
+    elif kind in (list, tuple, set, frozenset) or is_named_tuple(kind):
+        value = getattr(kind, "_make", type(value))(_map(item, convert) for item in value)
+    elif _is_record(kind):
         value = copy.copy(value)
         for name in _field_types(kind).keys() & attributes(value):
-            object.__setattr__(value, name, _map_datetimes(getattr(value, name), convert))
-    return value
+            object.__setattr__(value, name, _map(getattr(value, name), convert))
+    return convert(value)
+
+
+def _parts(value: Any, path: tuple[Any, ...] = ()) -> Iterator[tuple[Any, Any]]:
+    """Yields a value and everything in it that is not a JSON scalar, each after its path."""
+    items: Iterable[tuple[Any, Any]] = ()
+    if _is_record(type(value)):
+        items = attributes(value).items()
+    elif isinstance(value, dict):
+        items = value.items()
+    elif isinstance(value, (list, tuple, set, frozenset, deque)):
+        items = enumerate(value)
+    yield path, value
+    for key, item in items:
+        if item is not None and type(item) not in (str, int, float, bool):
+            yield from _parts(item, (*path, key))
+
+
+def _models(value: Any) -> dict[Any, Any]:
+    return {path: part for path, part in _parts(value) if is_model(type(part))}
+
+
+def _is_hidden(field: Any) -> bool:
+    """field: that of a model or a dataclass."""
+    hint = getattr(field, "annotation", None)
+    return bool(not field.repr or getattr(field, "exclude", False) or "Secret" in repr(hint))
+
+
+def _has_secret(value: Any) -> bool:
+    return any(
+        hasattr(part, "get_secret_value")
+        or any(map(_is_hidden, getattr(type(part), name, {}).values()))
+        for _, part in _parts(value)
+        for name in ("__pydantic_fields__", "__dataclass_fields__")
+    )
+
+
+def _storable_defaults(value: Any) -> list[tuple[type, str]]:
+    """Returns the class and name of the unset fields, without secrets and defaults that misfit."""
+    unset = {
+        (type(model), name): getattr(model, name, None)
+        for model in _models(value).values()
+        for name in type(model).model_fields
+        if name not in model.model_fields_set
+    }
+    return [
+        (kind, name)
+        for (kind, name), default in unset.items()
+        if not _is_hidden(field := kind.model_fields[name])
+        and _fits(default, field.annotation)
+        and not _has_secret(default)
+    ]
+
+
+def _by_key(encoded: Any) -> dict[str, Any]:
+    if isinstance(encoded, list):
+        return {str(index): item for index, item in enumerate(encoded)}
+    return encoded if isinstance(encoded, dict) else {}
+
+
+def _difference(bare: Any, full: Any) -> dict[str, Any]:
+    """Returns the fields that only `full` has, at any depth."""
+    known = _by_key(bare)
+    return {
+        key: _difference(known[key], item) if key in known else item
+        for key, item in _by_key(full).items()
+        if key not in known or known[key] != item
+    }
+
+
+def _merge(bare: Any, added: dict[str, Any]) -> Any:
+    """Reverses `_difference`."""
+    if not added:
+        return bare
+    known = {key: _merge(item, added.get(key, {})) for key, item in _by_key(bare).items()}
+    # The first `known` keeps a dictionary's order.
+    return list(known.values()) if isinstance(bare, list) else known | added | known
 
 
 def _encode_value(convert: Converter, value: Any) -> dict[str, Any]:
     """Returns the form `value`."""
+    stored = _encode_zones(convert, value)
+    bare = stored["value"]
+
+    def with_defaults(fields: list[tuple[type, str]]) -> dict[str, Any] | None:
+        """Encodes these fields as if they were set, so their serializers and validators apply."""
+
+        def mark_set(part: Any) -> Any:
+            if is_model(type(part)):
+                part.model_fields_set.update(name for kind, name in fields if kind is type(part))
+            return part
+
+        with suppress(Exception):
+            full = _encode_zones(convert, _map(value, mark_set))
+            defaults = _difference(bare, full["value"])
+            if _merge(bare, defaults) == full["value"]:
+                return {**full, "value": bare, "defaults": defaults} if defaults else stored
+        return None
+
+    fields = _storable_defaults(value)
+    if not fields:
+        return stored
+    # A default that would arrive changed must not keep the others from being stored.
+    return (
+        with_defaults(fields)
+        or with_defaults([field for field in fields if with_defaults([field])])
+        or stored
+    )
+
+
+def _decode_value(convert: Converter, stored: dict[str, Any]) -> Any:
+    if not stored.get("defaults"):
+        return _decode_zones(convert, stored)
+    full = {**stored, "value": _merge(stored["value"], stored["defaults"])}
+    try:
+        value = _decode_zones(convert, full)
+    except Exception:  # A validator can raise anything.
+        return _decode_zones(convert, stored)
+    # This fails if a field has become required. The stored defaults then count as set.
+    with suppress(Exception):
+        models = _models(value)
+        for path, bare in _models(convert.decode(stored["value"])).items():
+            if path in models:
+                models[path].model_fields_set.intersection_update(bare.model_fields_set)
+    return value
+
+
+def _encode_zones(convert: Converter, value: Any) -> dict[str, Any]:
     zones: dict[str, Any] = {}
 
-    def remove_zone(time: datetime) -> datetime:
-        if not isinstance(time.tzinfo, ZoneInfo):
+    def remove_zone(time: Any) -> Any:
+        if type(time) is not datetime or not isinstance(time.tzinfo, ZoneInfo):
             return time
         zones[time.isoformat()] = [time.tzinfo.key, time.fold]
         return time.replace(tzinfo=timezone(time.utcoffset() or timedelta()), fold=0)
 
     def encode(value: Any) -> Any:
-        return {"value": convert.encode(_map_datetimes(value, remove_zone)), "zones": zones}
+        return {"value": convert.encode(_map(value, remove_zone)), "zones": zones}
 
     with suppress(Exception):
         return {"value": convert.encode(value)}
-    return dict(checked(Converter(encode, partial(_decode_value, convert))).encode(value))
+    return dict(checked(Converter(encode, partial(_decode_zones, convert))).encode(value))
 
 
-def _decode_value(convert: Converter, stored: dict[str, Any]) -> Any:
-    def add_zone(time: datetime) -> datetime:
-        if time.isoformat() not in stored["zones"]:
+def _decode_zones(convert: Converter, stored: dict[str, Any]) -> Any:
+    def add_zone(time: Any) -> Any:
+        if type(time) is not datetime or time.isoformat() not in stored["zones"]:
             return time
         key, fold = stored["zones"][time.isoformat()]
         try:
@@ -205,7 +327,7 @@ def _decode_value(convert: Converter, stored: dict[str, Any]) -> Any:
             raise ValidationError(f"the time zone {key} is not installed") from None
 
     value = convert.decode(stored["value"])
-    return _map_datetimes(value, add_zone) if "zones" in stored else value
+    return _map(value, add_zone) if "zones" in stored else value
 
 
 def _encode(value: Any) -> Any:
@@ -277,23 +399,25 @@ def _decode_as(hint: Any, stored: Any) -> Any:
         return value
     zones: dict[str, Any] = {}
 
-    def to_json(part: Any) -> Any:
+    def to_json(part: Any, is_full: bool) -> Any:
         if isinstance(part, list):
-            return list(map(to_json, part))
+            return [to_json(item, is_full) for item in part]
         if not isinstance(part, dict):
             return part
         if not _is_typed(part):
-            return {key: to_json(item) for key, item in part.items()}
+            return {key: to_json(item, is_full) for key, item in part.items()}
         if "value" in part:
             zones.update(part.get("zones", {}))
-            return part["value"]
+            return _merge(part["value"], part.get("defaults", {}) if is_full else {})
         if part[_TYPE] in map(_name_of, (list, tuple)):
-            return to_json(part["items"])
+            return to_json(part["items"], is_full)
         if part[_TYPE] == _name_of(dict) and all(type(key) is str for key, _ in part["items"]):
-            return {key: to_json(item) for key, item in part["items"]}
+            return {key: to_json(item, is_full) for key, item in part["items"]}
         raise ValidationError(f"its stored {part[_TYPE]} cannot be converted: declare that type")
 
-    return _decode_value(converter(hint), {"value": to_json(stored), "zones": zones})
+    bare = to_json(stored, is_full=False)
+    defaults = _difference(bare, to_json(stored, is_full=True))
+    return _decode_value(converter(hint), {"value": bare, "zones": zones, "defaults": defaults})
 
 
 def _restore(kind: Any, stored: dict[str, Any]) -> Any:
@@ -341,7 +465,7 @@ _TYPED = checked(Converter(_encode_typed, _decode))
 def _encode_result(hint: Any, declared: Converter, value: Any) -> Any:
     with suppress(Exception):
         stored = _encode_value(declared, value)
-        if "zones" in stored:
+        if "zones" in stored or "defaults" in stored:
             return {_TYPE: _DECLARED, **stored}
         if not _is_typed(stored["value"]):
             return stored["value"]

@@ -5,9 +5,6 @@ converters of the individual types need not know every way in which JSON loses i
 
 Encoding rejects unknown fields, which are usually typos. Decoding ignores them, so that a worker
 can read a payload from a newer producer.
-
-A Pydantic model's unset fields are stored too, because a deployment may change their defaults. The
-model's JSON lists them in `$defaulted`, so that they arrive unset.
 """
 
 from __future__ import annotations
@@ -39,8 +36,6 @@ Convert = Callable[[Any], Any]
 
 # By default, Python cannot parse an integer with more than 4,300 digits.
 _INTEGER_LIMIT = 10**4_300
-_DEFAULTED = "$defaulted"
-_SECRET_MASK = "**********"
 
 
 class ValidationError(ValueError):
@@ -370,7 +365,7 @@ def _sequence(kind: type, members: list[Converter], is_fixed: bool) -> Converter
         ]
 
     decode = partial(convert, [member.decode for member in members])
-    build = SORTED_TYPES.get(kind, kind)
+    build = getattr(kind, "_make", SORTED_TYPES.get(kind, kind))
     return Converter(
         partial(convert, [member.encode for member in members]), lambda value: build(decode(value))
     )
@@ -390,8 +385,6 @@ def _mapping(keys: Converter, values: Converter) -> Converter:
         return {
             at(f".{key}", convert_key, key): at(f".{key}", convert_item, item)
             for key, item in items
-            # A reader of untyped JSON may pass it on to a model.
-            if key != _DEFAULTED or values is _SCALARS[Any]
         }
 
     return Converter(
@@ -401,12 +394,12 @@ def _mapping(keys: Converter, values: Converter) -> Converter:
 
 def _reject_unknown(names: Collection[str], known: Collection[str], kind: type) -> None:
     for name in names:
-        if name not in known and name != _DEFAULTED:
+        if name not in known:
             raise ValidationError(f"{kind.__name__} has no such field", f".{name}")
 
 
 def _record(declared: Any, compiled: dict[Any, Converter]) -> Converter:
-    """Compiles a dataclass, a named tuple or a TypedDict, which may have type arguments."""
+    """Compiles a dataclass or a TypedDict, which may have type arguments."""
     kind = typing.get_origin(declared) or declared
     arguments = dict(zip(getattr(kind, "__parameters__", ()), typing.get_args(declared)))
     encoders: dict[str, Convert] = {}
@@ -430,18 +423,11 @@ def _record(declared: Any, compiled: dict[Any, Converter]) -> Converter:
                 for field in dataclasses.fields(value)
                 if field.init
             }
-        elif is_tuple and isinstance(value, kind):
-            value = attributes(value)
         _reject_unknown(_expect(value, dict, kind.__name__), encoders, kind)
         return convert(encoders, value)
 
     def decode(value: Any) -> Any:
-        # Pydantic and `json` write a named tuple as a list.
-        if is_tuple and isinstance(value, list) and len(value) == len(decoders):
-            value = dict(zip(decoders, value))
         fields = convert(decoders, value)
-        if is_tuple:
-            return kind._make(map({**kind._field_defaults, **fields}.get, kind._fields))
         try:
             return kind(**fields)
         except (TypeError, ValueError) as error:
@@ -451,11 +437,7 @@ def _record(declared: Any, compiled: dict[Any, Converter]) -> Converter:
     compiled[declared] = Converter(encode, decode)
     hints = _type_hints(kind, kind.__name__)
     is_dataclass = dataclasses.is_dataclass(kind)
-    is_tuple = is_named_tuple(kind)
-    if is_tuple:
-        hints = {name: hints.get(name, Any) for name in kind._fields}
-        required = [name for name in hints if name not in kind._field_defaults]
-    elif is_dataclass:
+    if is_dataclass:
         parameters = inspect.signature(kind).parameters
         hints = {name: hints.get(name, Any) for name in parameters}
         required = [
@@ -522,102 +504,6 @@ def _unset_fields(value: Any) -> dict[Any, Any]:
     return {**nested, **unset}
 
 
-def _input_key(name: str, field: Any) -> str:
-    """Returns the key from which Pydantic reads a field."""
-    alias = getattr(field, "validation_alias", None)
-    return next((key for key in getattr(alias, "choices", [alias]) if isinstance(key, str)), name)
-
-
-def _models(value: Any, encoded: Any) -> Iterator[tuple[Any, dict[str, Any]]]:
-    """Yields each model in `value` with its JSON, which is a part of `encoded`."""
-    kind: Any = type(value)
-    parts: list[tuple[Any, Any]] = []
-    if getattr(kind, "__pydantic_root_model__", False):
-        parts = [(value.root, encoded)]
-    elif isinstance(encoded, dict) and (is_model(kind) or dataclasses.is_dataclass(kind)):
-        if is_model(kind):
-            yield value, encoded
-        for name, item in attributes(value).items():
-            field = getattr(kind, "__pydantic_fields__", {}).get(name)
-            parts.append((item, encoded.get(_input_key(name, field), encoded.get(name))))
-    elif isinstance(encoded, dict) and isinstance(value, dict):
-        parts = list(zip(value.values(), encoded.values()))
-    elif isinstance(encoded, list) and isinstance(value, (list, tuple, deque)):
-        parts = list(zip(value, encoded))
-    for item, part in parts:
-        if isinstance(part, (dict, list)):
-            yield from _models(item, part)
-
-
-def _unset_values(model: Any) -> dict[str, Any]:
-    """Returns the JSON of the unset fields by key, except for those that must not be stored."""
-    values = {}
-    for name, field in type(model).model_fields.items():
-        if name not in model.model_fields_set and not field.exclude:
-            # Only the reader's own default can supply a secret, or a value that has no JSON.
-            with suppress(Exception):
-                to_json = sys.modules["pydantic_core"].to_jsonable_python
-                encoded = json_value(to_json(getattr(model, name), by_alias=True))
-                if _SECRET_MASK not in repr(encoded):
-                    values[_input_key(name, field)] = encoded
-    return values
-
-
-def _add_defaults(value: Any, encoded: Any) -> Any:
-    """Adds the unset fields that `encoded` lacks, and lists them."""
-    for model, fields in list(_models(value, encoded)):
-        absent = {key: item for key, item in _unset_values(model).items() if key not in fields}
-        if absent:
-            fields.update(absent, **{_DEFAULTED: list(absent)})
-    return encoded
-
-
-def _defaulted(fields: dict[str, Any]) -> list[str]:
-    keys = fields.get(_DEFAULTED)
-    return [key for key in fields if key in keys] if isinstance(keys, list) else []
-
-
-def omit_defaults(encoded: Any, is_omitted: Callable[[Any, str], bool] = lambda *_: True) -> Any:
-    """Removes each `$defaulted`, and those of its fields for which `is_omitted(object, key)`."""
-    if isinstance(encoded, list):
-        return [omit_defaults(item, is_omitted) for item in encoded]
-    if not isinstance(encoded, dict):
-        return encoded
-    omitted = {_DEFAULTED, *(key for key in _defaulted(encoded) if is_omitted(encoded, key))}
-    return {
-        key: omit_defaults(item, is_omitted) for key, item in encoded.items() if key not in omitted
-    }
-
-
-def _decode_with_defaults(parse: Convert, encoded: Any) -> Any:
-    """Validates an unset field only if its default has changed. A default need not be valid."""
-    unchanged: set[tuple[int, str]] = set()
-    bare = omit_defaults(encoded)
-    value = None
-    # It fails if a field has lost its default.
-    with suppress(ValidationError):
-        value = parse(bare)
-    for model, fields in _models(value, encoded):
-        current = _unset_values(model)
-        known = {_input_key(*field) for field in type(model).model_fields.items()}
-        unchanged.update(
-            (id(fields), key)
-            for key in _defaulted(fields)
-            if key not in known or (key in current and current[key] == fields[key])
-        )
-    needed = omit_defaults(encoded, lambda fields, key: (id(fields), key) in unchanged)
-    if value is None or needed != bare:
-        value = parse(needed)
-        for model, fields in _models(value, encoded):
-            keys = _defaulted(fields)
-            model.model_fields_set.difference_update(
-                name
-                for name, field in type(model).model_fields.items()
-                if _input_key(name, field) in keys
-            )
-    return value
-
-
 def _pydantic(kind: Any) -> Converter:
     """Compiles a model, or another of Pydantic's types, such as `SecretStr`."""
     adapter = sys.modules["pydantic"].TypeAdapter(kind)
@@ -634,32 +520,23 @@ def _pydantic(kind: Any) -> Converter:
             )
             raise ValidationError(first["msg"], path) from None
 
-    def parse(value: Any) -> Any:
-        return validate(adapter.validate_json, json.dumps(value))
-
     def decode(value: Any) -> Any:
         try:
             text = json.dumps(value)
         except TypeError:
             raise ValidationError(f"expected {kind.__name__}, got bytes") from None
-        if _DEFAULTED in text:
-            return _decode_with_defaults(parse, value)
         return validate(adapter.validate_json, text)
 
     def dump(value: Any, **options: Any) -> Any:
         run = partial(adapter.dump_python, value, round_trip=True, warnings=False, **options)
         try:
             dumped = run(mode="json")
-            return _reveal(dumped, run()) if _SECRET_MASK in repr(dumped) else dumped
+            return _reveal(dumped, run()) if "**********" in repr(dumped) else dumped
         except (TypeError, ValueError) as error:
             # Pydantic does not name the field.
             for name in () if "include" in options else fields:
                 at(f".{name}", partial(dump, include={name}), value)
             raise ValidationError(f"cannot be serialized: {type(error).__name__}") from None
-
-    def to_json(value: Any, **options: Any) -> Any:
-        dumped = dump(value, **options)
-        return _add_defaults(value, dumped) if options["exclude"] else dumped
 
     def encode(value: Any) -> Any:
         if not isinstance(value, kind):
@@ -670,7 +547,7 @@ def _pydantic(kind: Any) -> Converter:
         errors = []
         # A union may need the unset fields, and validation does not accept a `serialization_alias`.
         for exclude, by_alias in product((_unset_fields(value) or None, None), (True, False)):
-            attempt = Converter(partial(to_json, by_alias=by_alias, exclude=exclude), decode)
+            attempt = Converter(partial(dump, by_alias=by_alias, exclude=exclude), decode)
             try:
                 return checked(attempt).encode(value)
             except ValidationError as error:
@@ -678,6 +555,15 @@ def _pydantic(kind: Any) -> Converter:
         raise errors[0]
 
     return Converter(encode, decode)
+
+
+def _named_tuple(kind: Any, compiled: dict[Any, Converter]) -> Converter:
+    # Registered before its fields, which may refer to it.
+    compiled[kind] = Converter(lambda value: items.encode(value), lambda value: items.decode(value))
+    hints = _type_hints(kind, kind.__name__)
+    members = [_compile(hints.get(name, Any), compiled) for name in kind._fields]
+    items: Converter = _sequence(kind, members, is_fixed=True)
+    return items
 
 
 def _compile(hint: Any, compiled: dict[Any, Converter]) -> Converter:
@@ -712,7 +598,7 @@ def _compile(hint: Any, compiled: dict[Any, Converter]) -> Converter:
         if issubclass(kind, PurePath):
             return _scalar(kind, str, kind)
         if is_named_tuple(kind):
-            return _record(hint, compiled)
+            return _named_tuple(kind, compiled)
         if hasattr(kind, "__get_pydantic_core_schema__") and "pydantic" in sys.modules:
             return _pydantic(kind)
     if dataclasses.is_dataclass(kind) or hasattr(kind, "__required_keys__"):
