@@ -5,11 +5,14 @@ import os
 import time
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 from celery import Celery
 from celery.exceptions import Ignore
 from kombu import Exchange, Queue
 from kombu.common import Broadcast
+
+from boomerang_sdk import Boomerang
 
 
 def create_app(url: str, queue: str, **settings: Any) -> Any:
@@ -64,6 +67,14 @@ def create_app(url: str, queue: str, **settings: Any) -> Any:
             self.backend.mark_as_done(self.request.id, None)
         if self.request.retries < crashes:
             os._exit(1)
+
+    @app.task(name="spawn", bind=True, shared=False)
+    def spawn(self: Any) -> list[str]:
+        """Sends a task, and returns the paths that this has read from the broker."""
+        original = Boomerang._request
+        with patch.object(Boomerang, "_request", autospec=True, side_effect=original) as request:
+            record.delay("spawned")
+        return [call.args[2] for call in request.call_args_list if call.args[1] == "GET"]
 
     @app.task(name="echo", shared=False)
     def echo(value: Any) -> Any:

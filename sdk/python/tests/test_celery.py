@@ -19,7 +19,7 @@ from typing import Any
 
 import celery_app
 import pytest
-from celery import chain, chord
+from celery import chain, chord, group
 from celery_deployment import LEASE_SECONDS, Deployment, kill
 from kombu import Connection, Exchange, Queue
 from kombu.common import Broadcast
@@ -524,16 +524,35 @@ def test_revoking_a_waiting_task_needs_no_worker(busy_node: str, tmp_path: Path)
         }
 
 
-@pytest.mark.parametrize("canvas", [chain, lambda first, last: chord([first], last)])
+def test_plain_task_is_sent_without_a_lookup(busy_node: str, tmp_path: Path) -> None:
+    with deploy([busy_node], tmp_path, result_backend=f"file://{tmp_path}") as site:
+        site.app.set_current()
+        result = chain(site.app.tasks["spawn"].si(), site.record.si("next")).delay()
+        site.start_worker("--concurrency", "1")
+        wait_until(lambda: result.ready() and "spawned" in site.names())
+        assert not [path for path in result.parent.result if path.startswith("/v1/jobs")]
+
+
+@pytest.mark.parametrize(
+    "canvas",
+    [
+        chain,
+        lambda first, last: chord([first], last),
+        lambda first, last: chain(first, group([last])),
+    ],
+)
 def test_later_worker_discards_the_revoked_end_of_a_canvas(
     busy_node: str, tmp_path: Path, canvas: Any
 ) -> None:
     with deploy([busy_node], tmp_path, result_backend=f"file://{tmp_path}") as site:
         site.app.set_current()
         revoked, kept = (
-            canvas(site.record.si("first"), site.record.si(name).set(countdown=delay)).delay()
+            site.record.si(name).set(countdown=delay, task_id=f"{site.queue}-{name}")
             for name, delay in [("revoked", 86_400), ("kept", 0)]
         )
+        for last in (revoked, kept):
+            canvas(site.record.si("first"), last).delay()
+        revoked, kept = (site.app.AsyncResult(last.id) for last in (revoked, kept))
         revoked.revoke()
         site.start_worker("--concurrency", "1")
         wait_until(lambda: kept.ready() and site.jobs(label=f"task_id={revoked.id}"))

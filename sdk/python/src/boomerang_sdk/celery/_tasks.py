@@ -15,14 +15,14 @@ import sys
 import traceback
 import weakref
 from collections import OrderedDict
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from billiard.einfo import ExceptionWithTraceback
 from celery import current_app, signals
-from celery._state import _get_active_apps
+from celery._state import _get_active_apps, get_current_worker_task
 from celery.app.task import Context
 from celery.exceptions import Ignore, Reject, Retry, TaskRevokedError, Terminated
 from celery.utils.serialization import get_pickled_exception
@@ -48,6 +48,7 @@ REVOKED_FIELD = "revoked"
 """Makes the worker that gets a payload discard its task."""
 
 _TOMBSTONE_QUEUE = "celery.revoked"
+_LOOKUP_SECONDS = 2.0
 _RETRIED_MAX = 1_000
 # The IDs of the tasks that this worker has retried most recently.
 _retried: OrderedDict[str, None] = OrderedDict()
@@ -221,15 +222,48 @@ def revoke(channel: Channel, task_ids: Sequence[str]) -> None:
         _cancel_jobs(channel, task_id)
 
 
+@signals.task_prerun.connect
+def _note_unsent_tasks(task: Any, **_: Any) -> None:
+    """Celery 5.5 removes a chain's next task from the request before it sends that task."""
+    request = task.request
+    canvas = [request.chain, request.chord, request.callbacks, request.errbacks]
+    if task.name == "celery.chord_unlock":
+        canvas += [request.args, request.kwargs]
+    request.boomerang_unsent = set(_task_ids(canvas))
+
+
+def _task_ids(canvas: object) -> Iterator[str]:
+    if isinstance(canvas, dict):
+        if isinstance(task_id := canvas.get("task_id"), str):
+            yield task_id
+        canvas = list(canvas.values())
+    if isinstance(canvas, (list, tuple)):
+        for item in canvas:
+            yield from _task_ids(item)
+
+
 def has_tombstone(client: Boomerang, headers: Mapping[str, Any]) -> bool:
-    """Looks only for a task that another one sends, because that takes a request."""
-    if not headers.get("parent_id") or headers.get("retries"):
-        return False
+    """Looks only for the later tasks of the running task's canvas, because a list is expensive.
+
+    A lookup by `key:` would be cheaper, but would miss the tombstones of other clients.
+    """
+    task = get_current_worker_task()
+    unsent: set[str] = getattr(task.request, "boomerang_unsent", set()) if task else set()
     task_id = str(headers.get("id"))
+    if task_id not in unsent:
+        return False
+    query = {"queue": _TOMBSTONE_QUEUE, "key": digest(task_id)}
     try:
-        return any(client.list_jobs({"queue": _TOMBSTONE_QUEUE, "key": digest(task_id)}))
+        while True:
+            page = client._request(
+                "GET", "/v1/jobs", query=query, single_attempt_timeout=_LOOKUP_SECONDS
+            )
+            if page["jobs"] or page.get("next") is None:
+                return bool(page["jobs"])
+            query["cursor"] = page["next"]
     except BoomerangError as error:
-        # An error would end the canvas.
+        # An error would end the canvas, and more lookups would delay each task of a group.
+        unsent.clear()
         log.warning("cannot check whether task is revoked task=%s error=%s", task_id, error)
         return False
 
