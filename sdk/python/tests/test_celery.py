@@ -100,7 +100,7 @@ def test_tasks_of_killed_worker_are_redelivered(site: Deployment) -> None:
     site.record.delay("running", wait_for="go")
     site.record.delay("prefetched")
     worker = site.start_worker("--concurrency", "1")
-    wait_until(site.runs)
+    wait_until(lambda: site.runs() and len(site.jobs(state="running")) == 2)
     kill(worker)
     (site.directory / "go").touch()
     site.start_worker("--concurrency", "1")
