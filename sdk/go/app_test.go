@@ -287,7 +287,12 @@ func TestRetryReopensFailureThatEscapedButNotHandledOne(t *testing.T) {
 			errorOf(Step(ctx, "audit", returning(1))))
 	})
 	contains(t, errorOf(job.Result(t.Context())), "second card")
-	must((<-clients).RetryJob(t.Context(), job.ID, JobRetry{}))
+	client := <-clients
+	// The step after the failure could have undone the earlier ones.
+	if _, err := client.RetryJob(t.Context(), job.ID, JobRetry{}); !errors.Is(err, ErrConflict) {
+		t.Fatalf("a retry without force should conflict, got %v", err)
+	}
+	must(client.RetryJob(t.Context(), job.ID, JobRetry{Force: true}))
 	must(job.Result(t.Context()))
 	equal(t, calls.Load(), 3)
 }

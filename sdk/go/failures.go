@@ -157,12 +157,13 @@ func (l *Lease) reopenFailures(err error) {
 			steps = append(steps, step)
 		}
 	}
-	s.mu.Unlock()
 	var unfinished []*unfinishedStep
 	for _, step := range steps {
 		request := NewJobStep{Kind: step.Kind, Name: step.Name, Occurrence: step.Occurrence}
+		request.HasReaction = !slices.Contains(s.failures.unhandled, step)
 		unfinished = append(unfinished, &unfinishedStep{index: noIndex, request: request})
 	}
+	s.mu.Unlock()
 	if len(unfinished) > 0 {
 		if err := l.record(unfinished, nil); err != nil {
 			l.warn("job request failed", "request", "steps", "error", err)

@@ -2132,6 +2132,9 @@ type NewJobStep struct {
 	// Otherwise a copy of the request can end the step, and give it a sequence, without the worker
 	// seeing that.
 	StaysPending bool `json:"stays_pending,omitzero"`
+	// With a failed step that is recorded again because it ends the job: the handler has reached
+	// other steps since it saw the failure. They may have undone earlier ones.
+	HasReaction bool `json:"has_reaction,omitzero"`
 	// Only for a call: the child job, which also gets its parent's labels. It cannot have key,
 	// idempotency_key or dead_letters.
 	Job *NewJob `json:"job,omitzero"`

@@ -24,6 +24,7 @@ from boomerang_sdk import (
     App,
     AsyncContext,
     ChildFailed,
+    Conflict,
     Context,
     EnqueueFailed,
     InvalidRequest,
@@ -309,7 +310,10 @@ def test_retry_reopens_the_failure_that_escaped_but_not_a_handled_one(
     with dev.serve(app):
         job = pay.enqueue(None)
         assert "second card" in error_of(job)
-        dev.client.retry_job(job.id)
+        # The audit could have undone the earlier steps.
+        with pytest.raises(Conflict, match="force"):
+            dev.client.retry_job(job.id)
+        dev.client.retry_job(job.id, force=True)
         job.result(timeout="1m")
     assert calls == ["first card", "second card", "second card"]
 

@@ -384,11 +384,12 @@ export class Attempt implements JobContext {
     if (this.#cleanUps.length) await this.#cleanUp();
     const stepsToReopen =
       thrown && !this.#overrides.fatalError ? this.#stepsToReopen(thrown.error) : [];
-    if (stepsToReopen.length)
-      await this.#record(
-        stepsToReopen[0]!,
-        stepsToReopen.map((id) => JSON.stringify(id)),
-      );
+    if (stepsToReopen.length) {
+      const unhandled = new Set(this.#gate.unhandled.map(keyOf));
+      const encode = (id: StepId) =>
+        JSON.stringify({ ...id, has_reaction: !unhandled.has(keyOf(id)) });
+      await this.#record(stepsToReopen[0]!, stepsToReopen.map(encode));
+    }
     try {
       this.#throwUnlessComplete(thrown);
       return result;

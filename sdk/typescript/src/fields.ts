@@ -207,6 +207,7 @@ export const NewJobStep = {
   errorType: true,
   retry: Retry,
   staysPending: true,
+  hasReaction: true,
   job: NewJob,
 } as const;
 

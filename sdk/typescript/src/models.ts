@@ -813,6 +813,11 @@ export interface NewJobStep {
    */
   staysPending?: boolean;
   /**
+   * With a failed step that is recorded again because it ends the job: the handler has reached
+   * other steps since it saw the failure. They may have undone earlier ones.
+   */
+  hasReaction?: boolean;
+  /**
    * Only for a call: the child job, which also gets its parent's labels. It cannot have `key`,
    * `idempotencyKey` or `deadLetters`.
    */

@@ -5108,6 +5108,11 @@ export interface components {
              *     worker seeing that.
              */
             stays_pending?: boolean;
+            /**
+             * @description With a failed step that is recorded again because it ends the job: the handler has reached
+             *     other steps since it saw the failure. They may have undone earlier ones.
+             */
+            has_reaction?: boolean;
             job?: components["schemas"]["NewJob"] | null;
         };
         /**

@@ -322,7 +322,9 @@ test("a retry reopens the failure that escaped, but not a handled one", async (t
     await pay("second card").finally(() => step("audit", () => {}));
   });
   await assert.rejects(job.result(), /second card/);
-  await node.client.retryJob(job.id);
+  // The step after the failure could have undone the earlier ones.
+  await assert.rejects(node.client.retryJob(job.id), /force/);
+  await node.client.retryJob(job.id, { force: true });
   await job.result();
   assert.deepEqual(calls, ["first card", "second card", "second card"]);
 });

@@ -232,6 +232,7 @@ fn as_read(step: &NewJobStep) -> Option<NewStep> {
         occurrence: step.occurrence.max(1),
         action: StepAction::Read(kind),
         stays_pending: step.stays_pending,
+        has_reaction: step.has_reaction,
     })
 }
 
@@ -275,6 +276,7 @@ fn step_from_proto(
     let kind = step.kind();
     let NewJobStep {
         stays_pending,
+        has_reaction,
         name,
         occurrence,
         result,
@@ -338,7 +340,7 @@ fn step_from_proto(
             return Err(Problem::invalid("kind", "must be run, sleep, wait or call"));
         }
     };
-    Ok(NewStep { name, occurrence: occurrence.max(1), action, stays_pending })
+    Ok(NewStep { name, occurrence: occurrence.max(1), action, stays_pending, has_reaction })
 }
 
 fn call_from_proto(

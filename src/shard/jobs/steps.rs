@@ -54,6 +54,8 @@ pub struct NewStep {
     pub action: StepAction,
     /// Whether the step remains pending for the rest of an attempt in which it was.
     pub stays_pending: bool,
+    /// Whether the handler has reached other steps between seeing this failure and throwing it.
+    pub has_reaction: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -501,12 +503,7 @@ impl Shard<'_, '_> {
         if let Some(number) = stored {
             let mut old = self.job_step(id, number)?;
             old_bytes = old.bytes();
-            // It takes this step, one to undo, and one that undoes it.
-            let is_thrown_after_steps = steps.entries[number as usize].failure
-                == Some(FailureStage::Survived)
-                && steps.kept_effects() >= 3;
             let entry = &mut steps.entries[number as usize];
-            entry.may_follow_undo |= is_thrown_after_steps;
             let is_retrying = entry.failure == Some(FailureStage::Retrying);
             let is_repeated_failure = is_retrying
                 && old.failed_claim == claim
@@ -525,6 +522,10 @@ impl Shard<'_, '_> {
                     self.put_job_step(id, steps, (number, old_bytes), &old);
                 } else if let Some(pending) = &mut steps.entries[number as usize].pending {
                     pending.request = steps.requests;
+                }
+                // It takes one step to undo, and one that undoes it.
+                if step.has_reaction && steps.kept_effects() >= 2 {
+                    steps.entries[number as usize].may_follow_undo = true;
                 }
                 return Ok(old);
             }

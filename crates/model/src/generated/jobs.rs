@@ -2330,6 +2330,10 @@ pub struct NewJobStep {
     /// worker seeing that.
     #[serde(default)]
     pub stays_pending: bool,
+    /// With a failed step that is recorded again because it ends the job: the handler has reached
+    /// other steps since it saw the failure. They may have undone earlier ones.
+    #[serde(default)]
+    pub has_reaction: bool,
     /// Only for a call: the child job, which also gets its parent's labels. It cannot have `key`,
     /// `idempotency_key` or `dead_letters`.
     #[serde(default, deserialize_with = "optional_object")]
@@ -2350,6 +2354,7 @@ impl NewJobStep {
             error_type: self.error_type.unwrap_or_default(),
             retry: self.retry.map(|value| value.into_message()).transpose()?,
             stays_pending: self.stays_pending,
+            has_reaction: self.has_reaction,
             ..Default::default()
         })
     }

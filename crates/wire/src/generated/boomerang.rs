@@ -7334,6 +7334,10 @@ pub struct NewJobStep {
     /// seeing that.
     #[prost(bool, tag = "13")]
     pub stays_pending: bool,
+    /// With a failed step that is recorded again because it ends the job: the handler has reached
+    /// other steps since it saw the failure. They may have undone earlier ones.
+    #[prost(bool, tag = "14")]
+    pub has_reaction: bool,
 }
 /// Stores the steps that a leased job does not have yet: all of them or none. A new step resets the
 /// job's attempt count. Safe to retry.

@@ -1138,12 +1138,18 @@ class Context(Steps):
         """The failures that the handler, which has raised `error`, has not survived."""
         failures = {_identity(step) for part in self._failures_in(error) for step in part._steps}
         has_failed = not (self._suspended_at or self.stopped or isinstance(error, JobRelease))
+        with self._state.lock:
+            unhandled = set(self._unhandled_failures)
         # A stored step that this attempt has not reached may be the fallback for any failure.
         if has_failed and all(kind == "wait" for kind, _, _ in self._unreached_steps()):
-            with self._state.lock:
-                failures |= self._unhandled_failures
+            failures |= unhandled
         return [
-            {"kind": kind, "name": name, "occurrence": occurrence}
+            {
+                "kind": kind,
+                "name": name,
+                "occurrence": occurrence,
+                "has_reaction": (kind, name, occurrence) not in unhandled,
+            }
             for kind, name, occurrence in sorted(failures)
         ]
 

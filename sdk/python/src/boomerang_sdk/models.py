@@ -915,6 +915,10 @@ class NewJobStep(_NewJobStepRequired, total=False):
     Otherwise a copy of the request can end the step, and give it a `sequence`, without the
     worker seeing that.
     """
+    has_reaction: bool | None
+    """With a failed step that is recorded again because it ends the job: the handler has reached
+    other steps since it saw the failure. They may have undone earlier ones.
+    """
     job: NewJob | None
     """Only for a call: the child job, which also gets its parent's labels. It cannot have `key`,
     `idempotency_key` or `dead_letters`.

@@ -14,7 +14,13 @@ const GROUP: GroupId = GroupId(1);
 const NAMES: [&str; 2] = ["a", "b"];
 
 pub(super) fn step(name: &str, action: StepAction) -> NewStep {
-    NewStep { name: name.to_owned(), occurrence: 1, action, stays_pending: false }
+    NewStep {
+        name: name.to_owned(),
+        occurrence: 1,
+        action,
+        stays_pending: false,
+        has_reaction: false,
+    }
 }
 
 fn run() -> StepAction {
@@ -467,11 +473,17 @@ fn replay_reopens_only_the_failures_that_ended_the_job() {
 
 #[test]
 fn retry_needs_force_if_a_step_may_be_undone() {
-    let step = |name| step(name, if name == "fail" { fail(Some(1)) } else { run() });
+    let step = |name| match name {
+        "fail" => step(name, fail(Some(1))),
+        "rethrow" => NewStep { has_reaction: true, ..step("fail", fail(Some(1))) },
+        _ => step(name, run()),
+    };
     for (names, failure_handler, needs_force) in [
         (&["charge", "fail", "fail"][..], "", false),
-        (&["charge", "fail", "refund", "fail"], "", true),
-        (&["fail", "notify", "fail"], "", false),
+        (&["charge", "fail", "refund", "rethrow"], "", true),
+        // These steps were in concurrent branches.
+        (&["fail", "charge", "ship", "fail"], "", false),
+        (&["fail", "notify", "rethrow"], "", false),
         // The failure stays, so the retry does not get past it.
         (&["charge", "fail", "refund"], "", false),
         (&["charge", "fail"], "refund", true),
