@@ -94,6 +94,10 @@ release: setup-run ## Build optimized programs, and check their features (PROFIL
 # Folding identical functions makes the server smaller. It needs LLD, which Rust uses by default on
 # x86-64. The variable adds to the flags in .cargo/config.toml.
 dist-build qualify-build: export CARGO_TARGET_X86_64_UNKNOWN_LINUX_GNU_RUSTFLAGS := -C link-arg=-Wl,--icf=all
+# The supported systems have the libstdc++ of GCC 12, so build.rs links a newer one statically. That
+# of Debian 12 stays dynamic, because its archive needs glibc 2.36.
+dist-build qualify-build: export BOOMERANG_STATIC_LIBSTDCXX := $(shell \
+	[ "$$($(CXX) -dumpversion 2>/dev/null | cut -d. -f1)" -gt 12 ] 2>/dev/null && echo 1)
 # Otherwise, the C and C++ code would need the version of macOS that builds it.
 dist-build qualify-build: export MACOSX_DEPLOYMENT_TARGET := 13.0
 dist-build:

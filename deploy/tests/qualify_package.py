@@ -69,7 +69,10 @@ class Registries(unittest.TestCase):
         self.assertEqual(len(dependencies), 1 if ".invalid/" in json.dumps(native) else 3)
 
     def test_wheel_needs_the_glibc_that_the_errors_and_docs_name(self):
-        self.assertEqual(self.pip_selects(f"manylinux_2_35_{os.uname().machine}").name, artifact("*linux*.whl").name)
+        wheel = artifact("*linux*.whl").name
+        tag, minor = re.search(r"(manylinux_2_(\d+)_\w+)\.whl", wheel).groups()
+        self.assertLessEqual(int(minor), 35)
+        self.assertEqual(self.pip_selects(tag).name, wheel)
 
     def test_other_platforms_get_commands_that_explain(self):
         machine = os.uname().machine

@@ -96,7 +96,7 @@ class Artifacts(unittest.TestCase):
 
     def test_debian_package_declares_libraries_and_configuration(self):
         deb = artifact("*.deb")
-        self.assertRegex(run("dpkg-deb", "--field", deb, "Depends").stdout, r"libc6 \(>= .*libstdc\+\+6")
+        self.assertRegex(run("dpkg-deb", "--field", deb, "Depends").stdout, r"libc6 \(>= ")
         self.assertIn("/etc/boomerang/node.toml\n", run("dpkg-deb", "--info", deb, "conffiles").stdout)
 
     def test_debian_package_contains_the_programs_and_units(self):
