@@ -534,17 +534,19 @@ def test_plain_task_is_sent_without_a_lookup(busy_node: str, tmp_path: Path) -> 
 
 
 @pytest.mark.parametrize(
-    "canvas",
+    ("canvas", "start_method"),
     [
-        chain,
-        lambda first, last: chord([first], last),
-        lambda first, last: chain(first, group([last])),
+        (chain, "fork"),
+        (chain, "spawn"),
+        (lambda first, last: chord([first], last), "fork"),
+        (lambda first, last: chain(first, group([last])), "fork"),
     ],
 )
 def test_later_worker_discards_the_revoked_end_of_a_canvas(
-    busy_node: str, tmp_path: Path, canvas: Any
+    busy_node: str, tmp_path: Path, canvas: Any, start_method: str
 ) -> None:
-    with deploy([busy_node], tmp_path, result_backend=f"file://{tmp_path}") as site:
+    settings = {"result_backend": f"file://{tmp_path}", "worker_pool_start_method": start_method}
+    with deploy([busy_node], tmp_path, **settings) as site:
         site.app.set_current()
         revoked, kept = (
             site.record.si(name).set(countdown=delay, task_id=f"{site.queue}-{name}")

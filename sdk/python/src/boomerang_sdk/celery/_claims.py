@@ -162,8 +162,9 @@ class Claimer(Worker):
         )
         self.channel = channel
         self._slots.resize(prefetch)
-        # A kombu consumer expects its first `drain_events` to deliver the whole prefetch.
-        self._slots._reserved_max = math.inf
+        if self.celery_name is None:
+            # A plain kombu consumer expects its first `drain_events` to deliver the whole prefetch.
+            self._slots._reserved_max = math.inf
         self._inbox: Inbox = channel.connection.inbox if prefetch else Inbox()
         self._unsettled: set[Lease] = set()
         self._retired = False

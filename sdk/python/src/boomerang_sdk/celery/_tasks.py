@@ -48,7 +48,6 @@ REVOKED_FIELD = "revoked"
 """Makes the worker that gets a payload discard its task."""
 
 _TOMBSTONE_QUEUE = "celery.revoked"
-_LOOKUP_SECONDS = 2.0
 _RETRIED_MAX = 1_000
 # The IDs of the tasks that this worker has retried most recently.
 _retried: OrderedDict[str, None] = OrderedDict()
@@ -248,22 +247,23 @@ def has_tombstone(client: Boomerang, headers: Mapping[str, Any]) -> bool:
     A lookup by `key:` would be cheaper, but would miss the tombstones of other clients.
     """
     task = get_current_worker_task()
-    unsent: set[str] = getattr(task.request, "boomerang_unsent", set()) if task else set()
-    task_id = str(headers.get("id"))
-    if task_id not in unsent:
+    if task is None:
         return False
-    query = {"queue": _TOMBSTONE_QUEUE, "key": digest(task_id)}
+    task_id = str(headers.get("id"))
+    unsent: set[str] | None = getattr(task.request, "boomerang_unsent", None)
+    if unsent is None:
+        # A spawned pool process imports this module only after its first task has started, so any
+        # task other than a retry may belong to the canvas.
+        needs_lookup = not headers.get("retries")
+    else:
+        needs_lookup = task_id in unsent
+    if not needs_lookup:
+        return False
     try:
-        while True:
-            page = client._request(
-                "GET", "/v1/jobs", query=query, single_attempt_timeout=_LOOKUP_SECONDS
-            )
-            if page["jobs"] or page.get("next") is None:
-                return bool(page["jobs"])
-            query["cursor"] = page["next"]
+        return any(client.list_jobs({"queue": _TOMBSTONE_QUEUE, "key": digest(task_id)}))
     except BoomerangError as error:
         # An error would end the canvas, and more lookups would delay each task of a group.
-        unsent.clear()
+        task.request.boomerang_unsent = set()
         log.warning("cannot check whether task is revoked task=%s error=%s", task_id, error)
         return False
 
