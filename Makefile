@@ -97,7 +97,8 @@ dist-build qualify-build: export CARGO_TARGET_X86_64_UNKNOWN_LINUX_GNU_RUSTFLAGS
 # The supported systems have the libstdc++ of GCC 12, so build.rs links a newer one statically. That
 # of Debian 12 stays dynamic, because its archive needs glibc 2.36.
 dist-build qualify-build: export BOOMERANG_STATIC_LIBSTDCXX := $(shell \
-	[ "$$($(CXX) -dumpversion 2>/dev/null | cut -d. -f1)" -gt 12 ] 2>/dev/null && echo 1)
+	release=$$(echo _GLIBCXX_RELEASE | $${CXX:-c++} -E -P -x c++ -include cstddef - 2>/dev/null | tail -n 1); \
+	[ "$$release" -gt 12 ] 2>/dev/null && echo 1)
 # Otherwise, the C and C++ code would need the version of macOS that builds it.
 dist-build qualify-build: export MACOSX_DEPLOYMENT_TARGET := 13.0
 dist-build:

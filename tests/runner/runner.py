@@ -27,8 +27,8 @@ from pathlib import Path
 import flaky
 
 # A change to one of these selects every suite.
-SHARED_INPUTS = """.cargo/ .ci/ Cargo.lock Cargo.toml docs/openapi.json proto/ scripts/
-    tests/lib.sh tests/runner/ tests/suites.txt tools/testkit/""".split()
+SHARED_INPUTS = """.cargo/ .ci/ Cargo.lock Cargo.toml build.rs docs/openapi.json proto/
+    scripts/ tests/lib.sh tests/runner/ tests/suites.txt tools/testkit/""".split()
 TIERS = ["ci", "qualify", "nightly"]
 # How many "parallel" suites run at once.
 LANES = 2
