@@ -457,6 +457,10 @@ func traceHeader(traceparent string) http.Header {
 	return http.Header{"Traceparent": {traceparent}}
 }
 
+// The failures of overlapping attempts raise the backoff's exponent only this far. One faulty node
+// fails them all at once, and the call would otherwise sleep long after the failover.
+const overlappingFailuresMax = 2
+
 // retries is the retry state of one call.
 type retries struct {
 	client         *Client
@@ -464,6 +468,8 @@ type retries struct {
 	failures       int
 	outcomeUnknown bool
 	node           *node // The node of the attempt that ended last.
+	// How often a node was down while another attempt was still in flight.
+	overlappingFailures int
 }
 
 func (c *Client) newRetries(wait time.Duration) *retries {
@@ -494,7 +500,8 @@ func (r *retries) delayAfter(ctx context.Context, err error) (delay time.Duratio
 	// If a node is down, try each of the others before backing off.
 	isImmediate := isNodeDown(err) && r.failures <= cmp.Or(len(nodes.all)-1, reconnectsMax)
 	if !isImmediate {
-		delay = backoff(r.failures, err)
+		exponent := max(r.failures-r.overlappingFailures, min(r.failures, overlappingFailuresMax))
+		delay = backoff(exponent, err)
 	}
 	return delay, delay < time.Until(r.deadline)
 }

@@ -297,6 +297,9 @@ func (h *hedgedCall) await(next nextAttempt) (*attempt, bool) {
 func (h *hedgedCall) afterFailure(failed *attempt) (nextAttempt, error) {
 	err := failed.err
 	h.remove(failed)
+	if len(h.inFlight) > 0 && isNodeDown(err) {
+		h.retries.overlappingFailures++
+	}
 	delay, mayRetry := h.retries.delayAfter(h.ctx, err)
 	if h.resend == jobClaim && h.retries.outcomeUnknown {
 		h.claim.isRepeat = true

@@ -67,6 +67,22 @@ func TestAllCallsLeaveSilentNode(t *testing.T) {
 	equal(t, client.nodes.next(client.nodes.all[1]).url, working)
 }
 
+func TestFailedHedgesDoNotLengthenBackoff(t *testing.T) {
+	client := hedgingClient(t, Config{URLs: []string{"http://one", "http://two"}})
+	call := &hedgedCall{client: client, ctx: t.Context()}
+	call.resend = idempotent
+	call.retries = client.newRetries(0)
+	call.addAttempt(client.nodes.all[0])
+	for range 5 {
+		hedge := call.addAttempt(client.nodes.all[1])
+		hedge.err = maybeDone(io.EOF)
+		next := must(call.afterFailure(hedge))
+		if next.kind != retryAttempt || next.delay > 400*time.Millisecond {
+			t.Fatalf("got %+v, want a retry within 400 ms", next)
+		}
+	}
+}
+
 func TestHedgesStayWithinBudget(t *testing.T) {
 	const calls = 300
 	node, requests := countedNode(

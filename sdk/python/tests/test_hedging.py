@@ -241,6 +241,21 @@ def test_rejection_is_retried_at_once_despite_retry_after(harness: Harness, code
     assert len({request.port for request in balancer.requests}) == 3
 
 
+def test_failed_hedges_do_not_lengthen_the_backoff(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    exponents: list[int] = []
+
+    def backoff(failures: int, _: object) -> float:
+        exponents.append(failures)
+        return 0.001
+
+    monkeypatch.setattr(_retries, "backoff", backoff)
+    cut_off = harness.script(*[problem("not_leader", 1)] * 5, NOW)
+    harness.call(harness.client(harness.script(None).url, cut_off.url).get_clock)
+    assert max(exponents) == 2
+
+
 @pytest.mark.parametrize("rejection", [problem("not_leader"), problem("overloaded", 1)])
 def test_rejected_hedge_does_not_wait_for_the_silent_node(
     harness: Harness, rejection: Reply

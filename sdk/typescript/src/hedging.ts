@@ -215,7 +215,7 @@ export class HedgedCall<T> {
     this.#remove(attempt, error.status !== undefined);
     const mayNotBackOff = this.request.singleAttemptTimeout !== undefined;
     const hasOtherAttempts = this.#inFlight.length > 0;
-    const delay = this.retries.delayAfter(error);
+    const delay = this.retries.delayAfter(error, hasOtherAttempts);
     if (this.request.claim) this.request.claim.isRepeat ||= this.retries.maybeDone;
     if (!hasOtherAttempts && (delay === undefined || (mayNotBackOff && delay > 0)))
       return this.#fail(this.retries.final(error));

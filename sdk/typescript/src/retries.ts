@@ -9,6 +9,11 @@ import { type Node, type NodeList, RECONNECTS_MAX } from "./nodes.js";
 
 const BACKOFF_BASE_MS = 100;
 const BACKOFF_MAX_MS = 5_000;
+/**
+ * The failures of overlapping attempts raise the backoff's exponent only this far. One faulty node
+ * fails them all at once, and the call would otherwise sleep long after the failover.
+ */
+const OVERLAPPING_FAILURES_MAX = 2;
 const REDIRECTS_MAX = 3;
 
 /** Returns the jittered exponential backoff, in milliseconds, after consecutive failures. */
@@ -25,6 +30,7 @@ export class RetryState {
   maybeDone = false;
   /** The node of the attempt that ended last. */
   node: Node;
+  #overlappingFailures = 0;
   #deadline: number;
   #redirectsLeft: number;
 
@@ -86,20 +92,25 @@ export class RetryState {
 
   /**
    * Records a failed attempt and returns the delay before the next one, or `undefined` if the call
-   * must not be retried.
+   * must not be retried. The attempt `overlaps` if another one of the call is still in flight.
    */
-  delayAfter(error: BoomerangError): number | undefined {
+  delayAfter(error: BoomerangError, overlaps = false): number | undefined {
     if (!isRetryable(error)) return undefined;
     this.maybeDone ||= error instanceof MaybeDone;
     // Fail over even if this call gives up: the node may be hung, so the next call should avoid it.
     this.nodes.failOver(this.node, isNodeDown(error));
     if (this.maybeDone && !this.idempotent) return undefined;
     this.failures += 1;
+    if (overlaps && isNodeDown(error)) this.#overlappingFailures += 1;
     this.stopRedirects();
     // If a node is down, try each of the others before backing off.
     const immediateRetriesMax = this.nodes.length === 1 ? RECONNECTS_MAX : this.nodes.length - 1;
     const isImmediate = isNodeDown(error) && this.failures <= immediateRetriesMax;
-    const delay = isImmediate ? 0 : Math.max(backoff(this.failures), error.retryAfterMs ?? 0);
+    const exponent = Math.max(
+      this.failures - this.#overlappingFailures,
+      Math.min(this.failures, OVERLAPPING_FAILURES_MAX),
+    );
+    const delay = isImmediate ? 0 : Math.max(backoff(exponent), error.retryAfterMs ?? 0);
     return performance.now() + delay < this.#deadline ? delay : undefined;
   }
 

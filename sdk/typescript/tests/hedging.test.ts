@@ -31,9 +31,9 @@ const sendUnsafe = (client: Boomerang) => client.replayDeadLetter("d");
 const connect = (url: string[], options?: BoomerangOptions) =>
   new Boomerang({ url, ...PATIENT, ...options });
 
-function reject(response: ServerResponse, code: string): void {
+function reject(response: ServerResponse, code: string, retryAfterMs = 7_200_000): void {
   response.writeHead(503, { "Content-Type": "application/problem+json" });
-  response.end(JSON.stringify(problem(code, { retry_after_ms: 7_200_000 })));
+  response.end(JSON.stringify(problem(code, { retry_after_ms: retryAfterMs })));
 }
 
 /** Starts a server that counts requests. By default, it never responds. */
@@ -57,6 +57,18 @@ test("200 calls leave a silent node, and later calls avoid it", LIMIT, async (t)
   await getQueues(client, 200);
   await eventually(() => silent.open === 0);
   await sendUnsafe(client);
+});
+
+test("failed hedges do not lengthen the backoff", LIMIT, async (t) => {
+  const silent = await fakeNode(t);
+  const cutOff = await fakeNode(t, (_, response) =>
+    cutOff.requests > 5 ? succeed(response) : reject(response, "not_leader", 1),
+  );
+  const delays: number[] = [];
+  const onRetry = (_: unknown, delay: number) => void delays.push(delay);
+  await connect([silent.url, cutOff.url], { onRetry }).getQueue("a");
+  assert.equal(delays.length, 5);
+  assert(Math.max(...delays) <= 400, `the delays were ${delays.join(", ")} ms`);
 });
 
 test("rotation and redirects skip a silent node", LIMIT, async () => {

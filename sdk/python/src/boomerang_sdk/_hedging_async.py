@@ -105,7 +105,7 @@ class AsyncRace:
         self._in_flight.remove(exchange)
         self._attempts.url = exchange.url
         if error and self._in_flight:
-            self._retry_at = monotonic() + self._attempts.record_failure(error)
+            self._retry_at = monotonic() + self._attempts.record_failure(error, overlaps=True)
             return None
         if isinstance(outcome, Exception):
             raise outcome

@@ -16,6 +16,9 @@ from .errors import NOT_EXECUTED, BoomerangError, MaybeDone, NotLeader, Unreacha
 
 _BACKOFF_BASE = 0.1
 _BACKOFF_MAX = 5.0
+# The failures of overlapping requests raise the backoff's exponent only this far. One faulty node
+# fails them all at once, and the call would otherwise sleep long after the failover.
+_OVERLAPPING_FAILURES_MAX = 2
 _REDIRECTS_MAX = 3
 # Retries without backoff if there is only one address, which may be that of a load balancer.
 _RECONNECTS_MAX = 2
@@ -227,6 +230,7 @@ class Attempts:
         self.has_paid_for_hedge = False
         self.attempt_timeout = attempt_timeout + wait
         self._failures = 0
+        self._overlapping_failures = 0
         self._unreachable: set[str] = set()
         self._redirects_left = _REDIRECTS_MAX if redirects else 0
 
@@ -269,14 +273,19 @@ class Attempts:
             self.url = url
         return table if table.begin_refresh() else None
 
-    def record_failure(self, error: BoomerangError) -> float:
-        """Switches nodes after a retryable error at `url`. Returns the delay before a retry."""
+    def record_failure(self, error: BoomerangError, *, overlaps: bool = False) -> float:
+        """Switches nodes after a retryable error at `url`. Returns the delay before a retry.
+
+        overlaps: another request of the call is still in flight.
+        """
         self.outcome_unknown |= isinstance(error, MaybeDone)
         if self.claim:
             self.claim.is_repeat |= self.outcome_unknown
         is_down = isinstance(error, (Unreachable, NotLeader, MaybeDone))
         self.nodes.rotate_from(self.url, is_down=is_down)
         self._failures += 1
+        if overlaps and is_down:
+            self._overlapping_failures += 1
         if isinstance(error, Unreachable) and not error.status:
             self._unreachable.add(self.url)
         else:
@@ -293,7 +302,11 @@ class Attempts:
         # Try each of the other nodes once before backing off.
         if is_down and self._failures < len(self.nodes):
             return 0.0
-        return backoff(self._failures, error.retry_after)
+        exponent = max(
+            self._failures - self._overlapping_failures,
+            min(self._failures, _OVERLAPPING_FAILURES_MAX),
+        )
+        return backoff(exponent, error.retry_after)
 
     def retry_delay(self, error: BoomerangError) -> float:
         """Returns the seconds to wait before retrying. Raises if the call must not be retried."""
