@@ -412,7 +412,7 @@ def parse_args():
     add_list("--via", HELD_SECONDS_MAX, default=("direct", *PROXIES))
     add("--node", type=int, choices=NODES, help="the only node that fails; default: each in turn")
     add("--time", type=int, default=4, metavar="SECONDS", help="of each fault, up to 60; default: 4")
-    add("--dir", type=Path, help="a new directory in which to keep the data and logs")
+    add("--dir", type=Path, help="a new directory in which to keep the data and logs; a failure always keeps them")
     args = parser.parse_args()
     if not 1 <= args.time <= 60:
         parser.error("--time must be from 1 to 60")
@@ -430,11 +430,19 @@ def main(args):
     sys.stdout.reconfigure(line_buffering=True)
     for number in (signal.SIGHUP, signal.SIGINT, signal.SIGTERM):
         signal.signal(number, lambda *_: sys.exit("interrupted"))
-    with contextlib.ExitStack() as stack:
-        directory = Path(args.dir or stack.enter_context(tempfile.TemporaryDirectory())).resolve()
-        directory.mkdir(parents=True, exist_ok=True)
-        commands = {client: build(client, directory) for client in args.clients}
-        return Benchmark(args, Testbed(stack.callback, directory), commands).run()
+    directory = Path(args.dir or tempfile.mkdtemp(prefix="client-failover-")).resolve()
+    directory.mkdir(parents=True, exist_ok=True)
+    has_failed = True
+    try:
+        with contextlib.ExitStack() as stack:
+            commands = {client: build(client, directory) for client in args.clients}
+            has_failed = Benchmark(args, Testbed(stack.callback, directory), commands).run()
+    finally:
+        if has_failed:
+            print(f"The data and logs are in {directory}")
+        elif not args.dir:
+            shutil.rmtree(directory)
+    return has_failed
 
 
 if __name__ == "__main__":
