@@ -89,6 +89,9 @@ release: setup-run ## Build optimized programs, and check their features (PROFIL
 	$(BUILD_RELEASE) $(LOCKED)
 	@scripts/check-programs.sh $(RELEASE)
 
+# The C++ compiler of Cargo's build scripts. Make's own default is g++.
+CXX_OF_CARGO = $(if $(filter default,$(origin CXX)),c++,$(CXX))
+
 # Builds the programs of the packages and of the images.
 #
 # Folding identical functions makes the server smaller. It needs LLD, which Rust uses by default on
@@ -97,7 +100,7 @@ dist-build qualify-build: export CARGO_TARGET_X86_64_UNKNOWN_LINUX_GNU_RUSTFLAGS
 # The supported systems have the libstdc++ of GCC 12, so build.rs links a newer one statically. That
 # of Debian 12 stays dynamic, because its archive needs glibc 2.36.
 dist-build qualify-build: export BOOMERANG_STATIC_LIBSTDCXX := $(shell \
-	release=$$(echo _GLIBCXX_RELEASE | $${CXX:-c++} -E -P -x c++ -include cstddef - 2>/dev/null | tail -n 1); \
+	release=$$(echo _GLIBCXX_RELEASE | $(CXX_OF_CARGO) -E -P -x c++ -include cstddef - 2>/dev/null | tail -n 1); \
 	[ "$$release" -gt 12 ] 2>/dev/null && echo 1)
 # Otherwise, the C and C++ code would need the version of macOS that builds it.
 dist-build qualify-build: export MACOSX_DEPLOYMENT_TARGET := 13.0

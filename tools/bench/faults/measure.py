@@ -436,13 +436,14 @@ def main(args):
     try:
         with contextlib.ExitStack() as stack:
             commands = {client: build(client, directory) for client in args.clients}
-            has_failed = Benchmark(args, Testbed(stack.callback, directory), commands).run()
+            status = Benchmark(args, Testbed(stack.callback, directory), commands).run()
+        has_failed = status != 0
     finally:
         if has_failed:
             print(f"The data and logs are in {directory}")
         elif not args.dir:
             shutil.rmtree(directory)
-    return has_failed
+    return status
 
 
 if __name__ == "__main__":
