@@ -71,10 +71,10 @@ def create_app(url: str, queue: str, **settings: Any) -> Any:
     @app.task(name="spawn", bind=True, shared=False)
     def spawn(self: Any) -> list[str]:
         """Sends a task, and returns the paths that this has read from the broker."""
-        original = Boomerang._request
-        with patch.object(Boomerang, "_request", autospec=True, side_effect=original) as request:
+        original = Boomerang._retry
+        with patch.object(Boomerang, "_retry", autospec=True, side_effect=original) as request:
             record.delay("spawned")
-        return [call.args[2] for call in request.call_args_list if call.args[1] == "GET"]
+        return [call.args[3] for call in request.call_args_list if call.args[2] == "GET"]
 
     @app.task(name="echo", shared=False)
     def echo(value: Any) -> Any:

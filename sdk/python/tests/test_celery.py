@@ -16,6 +16,7 @@ from contextlib import closing
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import celery_app
 import pytest
@@ -26,8 +27,8 @@ from kombu.common import Broadcast
 from kombu.exceptions import OperationalError
 from node import ADMIN, PASSWORD, TIMEOUT, Cluster, environment, wait_until
 
-from boomerang_sdk import Boomerang, MaybeDone, Unauthorized, Unreachable
-from boomerang_sdk.celery import Transport, _broadcast
+from boomerang_sdk import Boomerang, MaybeDone, Overloaded, Unauthorized, Unreachable
+from boomerang_sdk.celery import Transport, _broadcast, _tasks
 
 SOURCE_TREE = {"broker_transport": "boomerang_sdk.celery:Transport"}
 
@@ -531,6 +532,16 @@ def test_plain_task_is_sent_without_a_lookup(busy_node: str, tmp_path: Path) -> 
         site.start_worker("--concurrency", "1")
         wait_until(lambda: result.ready() and "spawned" in site.names())
         assert not [path for path in result.parent.result if path.startswith("/v1/jobs")]
+
+
+def test_tombstone_lookup_survives_a_rejection(monkeypatch: pytest.MonkeyPatch) -> None:
+    task = Mock()
+    task.request.boomerang_unsent = {"next"}
+    monkeypatch.setattr(_tasks, "get_current_worker_task", lambda: task)
+    responses = [Overloaded("the shard is busy"), {"jobs": [{}]}]
+    monkeypatch.setattr(Boomerang, "_attempt", Mock(side_effect=responses))
+    with Boomerang("http://node") as client:
+        assert _tasks.has_tombstone(client, {"id": "next"})
 
 
 @pytest.mark.parametrize(

@@ -18,6 +18,7 @@ from collections import OrderedDict
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
+from time import monotonic
 from typing import TYPE_CHECKING, Any
 
 from billiard.einfo import ExceptionWithTraceback
@@ -48,6 +49,8 @@ REVOKED_FIELD = "revoked"
 """Makes the worker that gets a payload discard its task."""
 
 _TOMBSTONE_QUEUE = "celery.revoked"
+# Enough for a failover. The lookup delays a running task, which may have a time limit.
+_LOOKUP_SECONDS = 5.0
 _RETRIED_MAX = 1_000
 # The IDs of the tasks that this worker has retried most recently.
 _retried: OrderedDict[str, None] = OrderedDict()
@@ -242,7 +245,7 @@ def _task_ids(canvas: object) -> Iterator[str]:
 
 
 def has_tombstone(client: Boomerang, headers: Mapping[str, Any]) -> bool:
-    """Looks only for the later tasks of the running task's canvas, because a list is expensive.
+    """Looks only for tasks that may be in the running task's canvas, because a list is expensive.
 
     A lookup by `key:` would be cheaper, but would miss the tombstones of other clients.
     """
@@ -259,8 +262,15 @@ def has_tombstone(client: Boomerang, headers: Mapping[str, Any]) -> bool:
         needs_lookup = task_id in unsent
     if not needs_lookup:
         return False
+    query = {"queue": _TOMBSTONE_QUEUE, "key": digest(task_id)}
+    attempts = client._attempts(idempotent=True)
+    attempts.deadline = monotonic() + _LOOKUP_SECONDS
     try:
-        return any(client.list_jobs({"queue": _TOMBSTONE_QUEUE, "key": digest(task_id)}))
+        while True:
+            page = client._retry(attempts, "GET", client._target("/v1/jobs", query), b"", {})
+            if page["jobs"] or page.get("next") is None:
+                return bool(page["jobs"])
+            query["cursor"] = page["next"]
     except BoomerangError as error:
         # An error would end the canvas, and more lookups would delay each task of a group.
         task.request.boomerang_unsent = set()
