@@ -21,6 +21,9 @@
 //! A start is listed only once the node takes part in Raft, so a node that keeps being refused does
 //! not push the evidence out of its lineage.
 //!
+//! An exposed node takes a new store ID at once, possibly before the peer with the mark has seen
+//! the old lineage. That peer must learn of the rollback, so the node reports who has exposed it.
+//!
 //! [`crate::lost`] acts on the evidence.
 
 use std::collections::BTreeSet;
@@ -65,6 +68,8 @@ struct LineageState {
     has_unsaved_marks: bool,
     /// The peers whose stores this node's marks have exposed since it started.
     rolled_back_peers: BTreeSet<u64>,
+    /// The peers whose marks have exposed a store of this node since it started.
+    exposed_by: BTreeSet<u64>,
 }
 
 fn new_lineage() -> LineageRow {
@@ -106,6 +111,7 @@ impl Lineage {
             marks: store.read_log(&Key::log_marks())?.unwrap_or_default(),
             has_unsaved_marks: false,
             rolled_back_peers: BTreeSet::new(),
+            exposed_by: BTreeSet::new(),
         };
         let state = Mutex::new(state);
         let store_id_lock = tokio::sync::Mutex::default();
@@ -167,10 +173,11 @@ impl Lineage {
     /// The lineage as reported to peers. `None` until it is durable.
     pub(crate) fn report(&self) -> Option<peer::StoreLineage> {
         let state = self.state.lock();
-        state.is_stored.then(|| self.to_proto(&state.row))
+        state.is_stored.then(|| self.to_proto(&state))
     }
 
-    fn to_proto(&self, row: &LineageRow) -> peer::StoreLineage {
+    fn to_proto(&self, state: &LineageState) -> peer::StoreLineage {
+        let row = &state.row;
         let starts = row
             .starts
             .iter()
@@ -179,18 +186,19 @@ impl Lineage {
             store_id: row.store_id,
             starts: starts.collect(),
             writes: row.ended_at.unwrap_or_else(|| self.writer.store().log().synced()),
+            exposed_by: state.exposed_by.iter().copied().collect(),
         }
     }
 
     /// Reports a loss to `gate` if one of a peer's `marks` proves that this store has lost writes.
-    pub(crate) fn check(&self, marks: &[peer::WriteMark], gate: &RaftGate) {
+    pub(crate) fn check(&self, peer_id: u64, marks: &[peer::WriteMark], gate: &RaftGate) {
         // The lock is held throughout, so that a loss is never reported for an earlier store ID.
-        let state = self.state.lock();
+        let mut state = self.state.lock();
         let Some(mark) = marks.iter().find(|mark| mark.store_id == state.row.store_id) else {
             return;
         };
-        if !includes(&self.to_proto(&state.row), mark.start_id, mark.writes) && !trusts_old_state()
-        {
+        if !includes(&self.to_proto(&state), mark.start_id, mark.writes) && !trusts_old_state() {
+            state.exposed_by.insert(peer_id);
             gate.report_loss("a peer remembers log writes that this node's store does not have");
         }
     }
@@ -217,12 +225,13 @@ impl Lineage {
     }
 
     /// Advances the mark for a peer's store. If the mark proves a loss, it stays as it is, and the
-    /// peer counts as rolled back.
-    pub(crate) fn observe(&self, node_id: u64, lineage: &peer::StoreLineage) {
+    /// peer counts as rolled back. So does a peer whose new store replaces one that this node,
+    /// `own_id`, has exposed.
+    pub(crate) fn observe(&self, own_id: u64, node_id: u64, lineage: &peer::StoreLineage) {
         let Some(start) = lineage.starts.last() else { return };
         let store_id = lineage.store_id;
         let latest = WriteMark { store_id, start_id: start.start_id, writes: lineage.writes };
-        let mut state = self.state.lock();
+        let state = &mut *self.state.lock();
         let marks = state.marks.by_node.entry(node_id).or_default();
         if let Some(position) = marks.iter().position(|mark| mark.store_id == store_id) {
             let mark = marks[position];
@@ -234,8 +243,15 @@ impl Lineage {
                 return;
             }
             marks.remove(position);
-        } else if marks.len() >= STORES_PER_NODE_MAX {
-            marks.remove(0);
+        } else {
+            // Only a new store counts. Otherwise, every later start of this node would presume that
+            // its whole log is committed.
+            if lineage.exposed_by.contains(&own_id) {
+                state.rolled_back_peers.insert(node_id);
+            }
+            if marks.len() >= STORES_PER_NODE_MAX {
+                marks.remove(0);
+            }
         }
         marks.push(latest);
         state.has_unsaved_marks = true;
@@ -264,6 +280,7 @@ mod tests {
 
     use super::*;
 
+    const PEER: u64 = 1;
     const NODE: u64 = 3;
 
     /// Starts a node on `disk`, up to the point at which it consults its peers.
@@ -300,8 +317,8 @@ mod tests {
     /// Lets `peer` poll `node`, and returns whether the peer's marks then prove a loss.
     fn proves_loss(peer: &Lineage, node: &Lineage) -> bool {
         let gate = RaftGate::default();
-        peer.observe(NODE, &node.report().unwrap());
-        node.check(&peer.marks_for(NODE), &gate);
+        peer.observe(PEER, NODE, &node.report().unwrap());
+        node.check(PEER, &peer.marks_for(NODE), &gate);
         gate.loss().is_some()
     }
 
@@ -368,6 +385,33 @@ mod tests {
         assert_ne!(wiped.store_id(), node.store_id());
         assert!(!proves_loss(&peer, &wiped));
         assert!(proves_loss(&peer, &start(&snapshot, 0)), "the earlier mark should be kept");
+    }
+
+    #[tokio::test]
+    async fn peer_learns_of_rollback_although_node_has_started_over() {
+        let disk = MemoryDisk::default();
+        let peer_disk = MemoryDisk::default();
+        let node = start(&disk, 0);
+        let peer = start(&peer_disk, 0);
+        let bystander = start(&MemoryDisk::default(), 0);
+        let snapshot = disk.snapshot();
+        write_log(&node, 5);
+        assert!(!proves_loss(&peer, &node));
+
+        // The node gets the marks, and starts over before the peer has seen its lineage.
+        let node = start(&snapshot, 0);
+        node.check(PEER, &peer.marks_for(NODE), &RaftGate::default());
+        store_row(&node, |_| with_new_start(new_lineage(), node.writer.store()));
+        assert!(!proves_loss(&peer, &node));
+        assert_eq!(peer.rolled_back_peers(), [NODE].into());
+        bystander.observe(2, NODE, &node.report().unwrap());
+        assert_eq!(bystander.rolled_back_peers(), [].into());
+
+        peer.save_marks().unwrap();
+        peer_disk.crash_while_syncing(Crash::Kill, 1);
+        let restarted = start(&peer_disk, 0);
+        assert!(!proves_loss(&restarted, &node));
+        assert_eq!(restarted.rolled_back_peers(), [].into(), "the rollback should count once");
     }
 
     #[tokio::test]

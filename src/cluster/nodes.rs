@@ -92,7 +92,7 @@ impl Nodes for NodesService {
         let cluster = &self.cluster;
         let request = request.into_inner();
         cluster.peer_log().record_request(request.node_id, is_stopping);
-        cluster.lineage().check(&request.marks, cluster.network().gate());
+        cluster.lineage().check(request.node_id, &request.marks, cluster.network().gate());
         if request.is_member {
             cluster.record_member_poll(request.node_id);
         }
@@ -458,9 +458,9 @@ fn learn_from(cluster: &Cluster, status: &peer::NodeStatus) {
         cluster.comparisons().merge(&status.comparisons);
         follow_forks(cluster, status);
     }
-    cluster.lineage().check(&status.marks, cluster.network().gate());
+    cluster.lineage().check(status.node_id, &status.marks, cluster.network().gate());
     if let Some(lineage) = &status.lineage {
-        cluster.lineage().observe(status.node_id, lineage);
+        cluster.lineage().observe(cluster.node_id(), status.node_id, lineage);
     }
 }
 

@@ -512,6 +512,10 @@ pub struct StoreLineage {
     /// The number of log writes that the store has synced, up to the end of the last listed start.
     #[prost(uint64, tag = "3")]
     pub writes: u64,
+    /// The nodes whose marks have proved, since the process started, that this store or the one before
+    /// it had lost writes.
+    #[prost(uint64, repeated, tag = "4")]
+    pub exposed_by: ::prost::alloc::vec::Vec<u64>,
 }
 /// One start of a node.
 #[allow(clippy::all)]
