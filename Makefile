@@ -35,7 +35,7 @@ build: setup-run ## Build all programs for development, including benchmarks and
 	$(BUILD) --bins --examples
 
 run: setup-run ## Build and run one development node on loopback (FEATURES=brokers adds Kafka, NATS and AMQP)
-	@[ -x $(DEBUG)/boomerang ] || echo "The first build takes 7 to 14 minutes on two cores, a third of it for RocksDB."
+	@[ -x $(DEBUG)/boomerang ] || echo "The first build takes 7 to 15 minutes on two cores, a third of it for RocksDB."
 	$(BUILD) $(PROGRAMS)
 	@echo
 	@echo "Try it from another terminal:"
