@@ -220,7 +220,8 @@ class Benchmark:
         else:
             names = [PROXY_NAME if via in PROXIES else SERVICE_NAME]
         job_seconds = self.args.time + HEALING_SECONDS
-        # A worker renews a lease after a third of it, so the lease survives the slowest valid call.
+        # A worker renews a lease after a third, and stops the handler a tenth before it expires. So
+        # a heartbeat may be held for 2.3 s, or for 2.8 s behind a proxy.
         lease_seconds = HELD_SECONDS_MAX[via] + 2
         with contextlib.ExitStack() as stack:
             if via in PROXIES:
