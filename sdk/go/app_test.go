@@ -10,6 +10,7 @@ import (
 	"io"
 	"log/slog"
 	"net/http"
+	"runtime"
 	"slices"
 	"strings"
 	"sync"
@@ -394,6 +395,36 @@ func TestFailureCancelsWaitingGoroutineInEveryAttempt(t *testing.T) {
 	})
 	must(job.Result(t.Context()))
 	equal(t, [2]int32{fallbacks.Load(), continued.Load()}, [2]int32{1, 0})
+}
+
+// The scheduler runs the newest goroutine first, and one whose timer has fired before the others.
+func TestFailureWaitsForGoroutineThatWaitsForCPU(t *testing.T) {
+	defer runtime.GOMAXPROCS(runtime.GOMAXPROCS(1))
+	var calls atomic.Int32
+	compute := func(context.Context) error {
+		for started := time.Now(); time.Since(started) < 5*time.Millisecond; {
+		}
+		return nil
+	}
+	retried := func(ctx context.Context) error {
+		return errorOf(Step(ctx, "retried", func(context.Context) (any, error) {
+			if calls.Add(1) == 1 {
+				return nil, errors.New("busy")
+			}
+			return nil, nil
+		}))
+	}
+	failed := func(ctx context.Context) error {
+		return errorOf(Step(ctx, "failed", func(context.Context) (any, error) {
+			return nil, Permanent(errors.New("declined"))
+		}))
+	}
+	job := startJob(t, Config{}, func(ctx context.Context) error {
+		backlog := slices.Repeat([]func(context.Context) error{compute}, 80)
+		return firstError(ctx, append(backlog, retried, failed)...)
+	})
+	contains(t, errorOf(job.Result(t.Context())), "declined")
+	equal(t, calls.Load(), 2)
 }
 
 func TestBackoffDoesNotHoldBackOtherGoroutine(t *testing.T) {

@@ -8,6 +8,7 @@ import (
 	"context"
 	"errors"
 	"net/http"
+	"runtime"
 	"runtime/debug"
 	"slices"
 	"time"
@@ -16,6 +17,8 @@ import (
 const (
 	// How long a suspension or a failure waits for another goroutine's next step.
 	quietPeriod = 100 * time.Millisecond
+	// How often it checks and yields in that time.
+	quietTurns = 4
 	// The longest interval at which a pending step is checked while another goroutine runs a step.
 	idleWaitMax = 30 * time.Second
 	// On a test node, how long a slow goroutine has to reach its stored steps.
@@ -121,17 +124,24 @@ func (l *Lease) waitUntilIdle(
 	}
 	started := time.Now()
 	since := started
+	// If the process is short of CPU time, the period can pass before a goroutine has run at all.
+	turns := 0
 	for s.suspension.cause == nil && !s.activity.closed && l.handlerCtx.Err() == nil {
 		if len(s.activity.inFlight) > s.activity.blocked || mustWait() {
 			if time.Since(started) >= timeout {
 				return false
 			}
-			quiet, since = max(quiet, quietPeriod), time.Now()
-		} else if min(time.Since(since), time.Since(s.activity.lastAt)) >= quiet {
+			quiet, since, turns = max(quiet, quietPeriod), time.Now(), 0
+		} else if s.activity.lastAt.After(since) && quiet > 0 {
+			since, turns = s.activity.lastAt, 0
+		} else if quiet == 0 || time.Since(since) >= quiet && turns >= quietTurns {
 			break
 		}
 		s.mu.Unlock()
-		sleep(l.handlerCtx, quietPeriod/4)
+		sleep(l.handlerCtx, quietPeriod/quietTurns)
+		// A timer puts this goroutine ahead of those that wait for the CPU.
+		runtime.Gosched()
+		turns++
 		s.mu.Lock()
 	}
 	return true
