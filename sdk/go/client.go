@@ -162,13 +162,11 @@ func NewClient(config Config) (*Client, error) {
 		shared.Jar = config.HTTPClient.Jar
 	} else {
 		// HTTP/1.1 gives each request a connection, so that none waits behind a long poll.
-		protocols := new(http.Protocols)
-		protocols.SetHTTP1(true)
 		shared.Transport = &http.Transport{
 			// A dial continues after its request was cancelled.
 			DialContext:         (&net.Dialer{Timeout: config.AttemptTimeout}).DialContext,
 			Proxy:               http.ProxyFromEnvironment,
-			Protocols:           protocols,
+			Protocols:           new(onlyHTTP1()),
 			MaxIdleConnsPerHost: 128,
 			IdleConnTimeout:     5 * time.Second, // A node closes an idle connection after 10 s.
 			TLSHandshakeTimeout: config.AttemptTimeout,
@@ -178,6 +176,10 @@ func NewClient(config Config) (*Client, error) {
 	for _, address := range config.URLs {
 		n := &node{url: address}
 		n.http.Store(shared)
+		if config.HTTPClient == nil {
+			// Closing the idle connections to one node must not affect the others.
+			n.http.Store(withEmptyPool(shared))
+		}
 		c.nodes.all = append(c.nodes.all, n)
 	}
 	c.nodes.current.Store(c.nodes.all[0])
@@ -436,6 +438,8 @@ func (n *node) roundTrip(
 	response, err := client.Do(r)
 	switch {
 	case err == nil:
+		// A node sends neither header.
+		n.isProxy.Store(response.Header["Server"] != nil || response.Header["Via"] != nil)
 		return response, nil
 	case dialed.Load() && !connected.Load():
 		return nil, unreachable(err)
@@ -491,6 +495,10 @@ func (r *retries) pause(ctx context.Context, err error) error {
 // delayAfter records a transient failure, and returns the delay before the next attempt.
 func (r *retries) delayAfter(ctx context.Context, err error) (delay time.Duration, mayRetry bool) {
 	nodes := &r.client.nodes
+	if r.failures >= reconnectsMax && r.node != nil {
+		// Each node may have a proxy of its own, behind a load balancer.
+		r.node.isProxy.Store(false)
+	}
 	// Switch nodes even if this call is not retried: the node may be hung.
 	if !errors.Is(ctx.Err(), context.Canceled) {
 		nodes.failOver(r.node, err)

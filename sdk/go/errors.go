@@ -101,6 +101,12 @@ func isTransient(err error) bool {
 // isNodeDown reports whether err suggests that the node is unable to serve, and not just busy.
 func isNodeDown(err error) bool { return isAny(err, ErrUnreachable, ErrNotLeader, ErrMaybeDone) }
 
+// isConnectFailure reports whether no connection could be opened.
+func isConnectFailure(err error) bool {
+	apiErr, ok := errors.AsType[*Error](err)
+	return ok && apiErr.Status == 0 && errors.Is(err, ErrUnreachable)
+}
+
 func isAny(err error, targets ...error) bool {
 	for _, target := range targets {
 		if errors.Is(err, target) {

@@ -382,6 +382,24 @@ func TestSingleAddressGetsNewConnection(t *testing.T) {
 	}
 }
 
+func TestOnlyThirdRejectionThroughHTTPProxyReplacesConnection(t *testing.T) {
+	addresses := make(chan string, 4)
+	url := fakeNode(t, func(w http.ResponseWriter, r *http.Request) {
+		w.Header().Set("Server", "nginx")
+		if addresses <- r.RemoteAddr; len(addresses) <= 3 {
+			w.Header().Set("Content-Type", "application/problem+json")
+			w.WriteHeader(http.StatusServiceUnavailable)
+			io.WriteString(w, `{"code": "not_leader", "status": 503}`)
+		} else {
+			io.WriteString(w, "{}")
+		}
+	})
+	getQueues(t, hedgingClient(t, Config{URLs: []string{url}, HedgeDelay: -1}), 1)
+	first := <-addresses
+	equal(t, [3]bool{<-addresses == first, <-addresses == first, <-addresses == first},
+		[3]bool{true, true, false})
+}
+
 // freezableNode forwards requests to the shared node. It passes each response to hold first.
 func freezableNode(t *testing.T, hold func(*http.Response)) string {
 	proxy := httputil.NewSingleHostReverseProxy(must(url.Parse(nodeURL)))
@@ -447,4 +465,41 @@ func TestJobWhoseClaimResponseIsLostRunsOnce(t *testing.T) {
 	}
 	check(stop())
 	equal(t, runs.Load(), 2)
+}
+
+// A proxy that is short of CPU time serves its connections, but is slow to accept new ones.
+func TestCallsKeepWorkingConnectionWhileNoneCanBeOpened(t *testing.T) {
+	arrived, release := make(chan struct{}), make(chan struct{})
+	url, _ := countedNode(t, func(r *http.Request) bool {
+		if path.Base(r.URL.Path) == "held" {
+			close(arrived)
+			<-release
+		}
+		return true
+	})
+	client := hedgingClient(t, Config{URLs: []string{url}, HedgeDelay: -1})
+	only := client.nodes.all[0]
+	transport := only.http.Load().Transport.(*http.Transport)
+	dial := transport.DialContext
+	var dials atomic.Int32
+	transport.DialContext = func(ctx context.Context, network, address string) (net.Conn, error) {
+		count := dials.Add(1)
+		if count == 2 {
+			close(release)
+		}
+		if count > 1 {
+			<-t.Context().Done()
+		}
+		return dial(ctx, network, address)
+	}
+	held := make(chan error)
+	go func() { _, err := client.GetQueue(t.Context(), "held"); held <- err }()
+	<-arrived
+	// Another call has timed out while the only connection was in use.
+	client.nodes.failOver(only, maybeDone(context.DeadlineExceeded))
+	getQueues(t, client, 5)
+	check(<-held)
+
+	client.nodes.failOver(only, unreachable(context.DeadlineExceeded))
+	getQueues(t, client, 1)
 }

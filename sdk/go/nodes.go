@@ -18,8 +18,10 @@ const avoidFailed = time.Minute
 
 type node struct {
 	url string
-	// Nodes share one client, until a node's connections have to be replaced.
+	// Nodes share a custom client, until a node's connections have to be replaced.
 	http atomic.Pointer[http.Client]
+	// Whether this seems to be an HTTP proxy that picks a node for each request.
+	isProxy atomic.Bool
 
 	// Guarded by nodeList.mu.
 	respondedAt time.Time
@@ -32,10 +34,26 @@ func (n *node) isSilent() bool {
 	return n.silentAt.After(n.respondedAt) && time.Since(n.silentAt) < avoidSilent
 }
 
-// replaceConnections makes later requests use new connections. Closing the idle ones is not enough:
-// a dead HTTP/2 connection is not idle while any request waits on it.
+// replaceConnections makes later requests use new connections.
 func (n *node) replaceConnections() {
 	n.http.Swap(withEmptyPool(n.http.Load())).CloseIdleConnections()
+}
+
+// dropSilentConnections keeps later requests off the connections that may not respond. A busy
+// HTTP/1.1 connection can stay, because it is reused only after a response. A dead HTTP/2
+// connection takes further requests, and is not idle while any of them waits.
+func (n *node) dropSilentConnections() {
+	transport, _ := n.http.Load().Transport.(*http.Transport)
+	if transport != nil && transport.Protocols != nil && *transport.Protocols == onlyHTTP1() {
+		transport.CloseIdleConnections()
+	} else {
+		n.replaceConnections()
+	}
+}
+
+func onlyHTTP1() (protocols http.Protocols) {
+	protocols.SetHTTP1(true)
+	return protocols
 }
 
 // withEmptyPool copies a client without its connections, unless its transport is of a custom type.
@@ -117,9 +135,13 @@ func (l *nodeList) failOver(failed *node, err error) {
 		l.mu.Unlock()
 		// Even a silent node is a better choice.
 		l.current.CompareAndSwap(failed, l.next(failed, failed))
-	default:
+	case errors.Is(err, ErrNotLeader) && failed.isProxy.Load():
+		// The connections work, and the proxy may be too busy to accept new ones.
+	case errors.Is(err, ErrNotLeader):
 		// The only address may be a load balancer, where a new connection can reach another node.
 		failed.replaceConnections()
+	case !isConnectFailure(err):
+		failed.dropSilentConnections()
 	}
 }
 
@@ -143,7 +165,8 @@ func (l *nodeList) isConfirmed(err error, rejectedBy *[]*node) bool {
 	if (*rejectedBy)[0] != rejection.node || len(*rejectedBy) > reconnectsMax {
 		return true
 	}
-	l.failOver(rejection.node, ErrUnreachable)
+	rejection.node.isProxy.Store(false)
+	l.failOver(rejection.node, ErrNotLeader)
 	return false
 }
 
@@ -153,7 +176,7 @@ func (l *nodeList) markSilent(n *node, started, overdue time.Time) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if n.respondedAt.Before(overdue) && n.silentAt.Before(started) {
-		n.replaceConnections()
+		n.dropSilentConnections()
 		n.silentAt = time.Now()
 		if n.foundSilent != nil {
 			close(n.foundSilent)

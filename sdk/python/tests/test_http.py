@@ -11,7 +11,8 @@ import ssl
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import Any, Optional
 
@@ -28,6 +29,7 @@ from boomerang_sdk import (
     _http_async,
 )
 from boomerang_sdk._protocol import Route
+from boomerang_sdk._sockets import Socket
 
 BODY = b'{"now":0}'
 OK = b"HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\n" + BODY
@@ -142,6 +144,48 @@ def test_response_framing_and_keep_alive(
         assert server.heads[0].startswith(
             f"GET /prefix/v1/clock HTTP/1.1\r\nHost: {server.url[7:]}\r\n"
         )
+
+
+def test_interrupted_tls_connection_does_not_fail_another(certificate: Path) -> None:
+    """OpenSSL keeps errors per thread, and the threads of cancelled hedges are reused."""
+    server_context = tls_context(certificate, ssl.Purpose.CLIENT_AUTH)
+    with socket.create_server(("127.0.0.1", 0)) as listener, ThreadPoolExecutor() as threads:
+        deadline = time.monotonic() + TIMEOUT
+
+        def open_pair() -> tuple[Socket, ssl.SSLSocket]:
+            client = Socket()
+            client.connect(*listener.getsockname(), deadline)
+            accepted = threads.submit(
+                server_context.wrap_socket, listener.accept()[0], server_side=True
+            )
+            client.start_tls(tls_context(certificate), "127.0.0.1", deadline)
+            accepted.result().sendall(b".")
+            assert client.receive(deadline) == b"."
+            return client, accepted.result()
+
+        (healthy, healthy_peer), (cancelled, cancelled_peer) = open_pair(), open_pair()
+        with healthy_peer, cancelled_peer, closing(healthy):
+            cancelled.interrupt()
+            with suppress(OSError):
+                cancelled.receive(deadline)
+            cancelled.close()
+            with pytest.raises(TimeoutError):
+                healthy.receive(time.monotonic() + 0.2)
+
+
+@pytest.mark.parametrize(
+    ("header", "rejections", "connections"),
+    [(b"", 1, 2), (b"Server: nginx\r\n", 2, 1), (b"Server: nginx\r\n", 3, 2)],
+)
+def test_rejection_reconnects_unless_it_comes_through_an_http_proxy(
+    connect: Connect, header: bytes, rejections: int, connections: int
+) -> None:
+    problem = b'{"status":503,"code":"not_leader","detail":"","advice":""}'
+    head = b"HTTP/1.1 503 -\r\nContent-Type: application/problem+json\r\n" + header
+    rejection = head + b"Content-Length: %d\r\n\r\n%b" % (len(problem), problem)
+    with serving(*[rejection] * rejections, OK) as server:
+        connect(server.url).delete_queue("a")
+        assert server.connections == connections
 
 
 def test_connection_closed_while_idle_is_not_reused(connect: Connect) -> None:

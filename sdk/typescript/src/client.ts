@@ -1559,6 +1559,8 @@ export class Boomerang {
           idempotent: idempotent && !claim,
           attempt,
         });
+        // A node sends neither header.
+        attempt.node.isProxy = !!(response.headers.get("Server") ?? response.headers.get("Via"));
         if (prefersRedirect && response.status === 307) {
           // Browsers hide the location of a redirect. The node then has to forward the request.
           attempt.node = retries.follow(response.headers.get("Location") ?? "") ?? attempt.node;

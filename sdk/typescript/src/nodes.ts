@@ -14,6 +14,8 @@ export interface Node {
   silentAt: number;
   /** When the node was last found to be down. */
   failedAt: number;
+  /** Whether responses come through an HTTP proxy, which picks a node for each request. */
+  isProxy: boolean;
 }
 
 /** The configured nodes. Calls start at the current node, until it fails or loses to a hedge. */
@@ -40,6 +42,7 @@ export class NodeList {
       respondedAt: -Infinity,
       silentAt: -Infinity,
       failedAt: -Infinity,
+      isProxy: false,
     }));
     this.current = this.#nodes[0]!;
   }
@@ -70,13 +73,14 @@ export class NodeList {
 
   /**
    * Switches from a failed node to the next, unless a concurrent call already did. If the node
-   * `isDown`, and not just busy, even a silent node is a better choice.
+   * `isDown`, and not just busy, even a silent node is a better choice. With
+   * `keepsConnections`, the failure says nothing about the open connections.
    */
-  failOver(node: Node, isDown: boolean): void {
+  failOver(node: Node, isDown: boolean, keepsConnections = false): void {
     if (isDown) node.failedAt = performance.now();
     if (node === this.current) this.current = this.next(node, isDown ? [node] : []);
     // The only address may be a load balancer, where a new connection can reach another node.
-    if (isDown && this.length === 1) this.closeIdleConnections(node.url);
+    if (isDown && !keepsConnections && this.length === 1) this.closeIdleConnections(node.url);
   }
 
   recordRejection(error: Error, node: Node): void {

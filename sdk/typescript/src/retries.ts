@@ -1,6 +1,8 @@
 import {
   type BoomerangError,
   MaybeDone,
+  NotLeader,
+  Unreachable,
   isNodeDown,
   isRetryable,
   isTransientRejection,
@@ -98,7 +100,7 @@ export class RetryState {
     if (!isRetryable(error)) return undefined;
     this.maybeDone ||= error instanceof MaybeDone;
     // Fail over even if this call gives up: the node may be hung, so the next call should avoid it.
-    this.nodes.failOver(this.node, isNodeDown(error));
+    this.nodes.failOver(this.node, isNodeDown(error), this.#keepsConnections(error));
     if (this.maybeDone && !this.idempotent) return undefined;
     this.failures += 1;
     if (overlaps && isNodeDown(error)) this.#overlappingFailures += 1;
@@ -112,6 +114,13 @@ export class RetryState {
     );
     const delay = isImmediate ? 0 : Math.max(backoff(exponent), error.retryAfterMs ?? 0);
     return performance.now() + delay < this.#deadline ? delay : undefined;
+  }
+
+  /** Whether the failure says nothing about the open connections. */
+  #keepsConnections(error: BoomerangError): boolean {
+    if (error.status === undefined) return error instanceof Unreachable;
+    // Not for long, because each node may have a proxy of its own, behind a load balancer.
+    return error instanceof NotLeader && this.node.isProxy && this.failures < RECONNECTS_MAX;
   }
 
   /**

@@ -1,5 +1,6 @@
 // Tests of how calls and workers get past a node that is silent or cut off.
 import assert from "node:assert/strict";
+import dns from "node:dns";
 import { once } from "node:events";
 import type { RequestListener, ServerResponse } from "node:http";
 import { type AddressInfo, type Socket, createServer } from "node:net";
@@ -289,6 +290,35 @@ for (const fault of ["silent", "cut off"]) {
     },
   );
 }
+
+test(
+  "through an HTTP proxy, only the third rejection replaces the connection",
+  LIMIT,
+  async (t) => {
+    const sockets: Socket[] = [];
+    const node = await fakeNode(t, ({ socket }, response) => {
+      response.setHeader("Server", "nginx");
+      if (sockets.push(socket) <= 3) reject(response, "not_leader", 1);
+      else succeed(response);
+    });
+    await connect([node.url], { hedgeDelay: false }).getQueue("a");
+    assert.deepEqual(
+      sockets.map((socket) => socket === sockets[0]),
+      [true, true, true, false],
+    );
+  },
+);
+
+// A proxy that is short of CPU time serves its connections, but is slow to accept new ones.
+test("calls share a working connection while none can be opened", LIMIT, async (t) => {
+  const node = await fakeNode(t, (_, response) => succeed(response));
+  const url = node.url.replace("127.0.0.1", "localhost");
+  const client = connect([url], { hedgeDelay: false });
+  await client.getQueue("a");
+  t.mock.method(dns, "lookup", () => {});
+  await Promise.all([getQueues(client, 5), sendUnsafe(client)]);
+  assert.equal(node.requests, 1 + 5 + 1);
+});
 
 const leaseOn = (id: string) => ({
   token: "1.1",

@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import itertools
 import json
+import logging
 import os
 import sys
 import threading
@@ -18,6 +19,10 @@ KEY = os.environ["BOOMERANG_TOKEN"]
 PAUSES = (0.5, 0.1, 0.1, 0.1, 0.1, 0.25, 0.1)
 CHANGING_CALLER = 5
 WAITING_CALLER = 6
+
+# The hedges and their failures explain why a call was held.
+logging.basicConfig(format="%(created).3f %(message)s")
+logging.getLogger("boomerang_sdk").setLevel(logging.DEBUG)
 
 
 @contextlib.contextmanager

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 from ._concurrency import AsyncExecutor, AsyncMonitor
 from ._protocol import Response
 from ._requests import error_from_response
-from ._retries import RETRYABLE, Attempts, hedge_cost
+from ._retries import RETRYABLE, Attempts, hedge_cost, log
 from .errors import BoomerangError
 
 if TYPE_CHECKING:
@@ -101,10 +101,13 @@ class AsyncRace:
             if error is None:
                 self._declare_winner(exchange)
             has_hedged = self._tokens_spent or self._has_left_silent_node
-            self._nodes.record_response(exchange.url, earns_tokens=error is None and not has_hedged)
+            self._nodes.record_response(
+                exchange.url, outcome.headers, earns_tokens=error is None and not has_hedged
+            )
         self._in_flight.remove(exchange)
         self._attempts.url = exchange.url
         if error and self._in_flight:
+            log.debug("%s; waiting for another copy of the request", error.detail)
             self._retry_at = monotonic() + self._attempts.record_failure(error, overlaps=True)
             return None
         if isinstance(outcome, Exception):
@@ -135,7 +138,11 @@ class AsyncRace:
             self._last_url = self._nodes.after(
                 self._last_url, busy=[exchange.url for exchange in self._in_flight]
             )
-            self._start(self._create(self._last_url))
+            exchange = self._create(self._last_url)
+            # If connecting is what takes long, any connection will do.
+            exchange.needs_new_connection &= newest.is_sent
+            log.debug("%s: no response yet; also trying %s", newest.url, exchange.url)
+            self._start(exchange)
 
     def _may_leave_silent_node(self) -> bool:
         """Whether the node has turned out to be silent while this call was waiting for it."""
@@ -167,10 +174,11 @@ class AsyncRace:
         # A fast hedge is refunded: in an overload, it would be as slow as the request before it.
         if overtaken and monotonic() < winner.overdue_at:
             self._nodes.refund(self._tokens_spent)
+        due_at = self._first.started_at + (self._first.wait if self._first.is_sent else 0)
         for exchange in overtaken:
             is_marked_silent = self._nodes.silent_at[exchange.url] >= exchange.started_at
             if not is_marked_silent and self._nodes.record_overtaken(
-                exchange.url, since=self._first.started_at + self._first.wait
+                exchange.url, due_at, was_sent=exchange.is_sent
             ):
                 for state in self._races.waiting:
                     state.wake()

@@ -18,7 +18,13 @@ from contextlib import suppress
 from time import monotonic
 from typing import Literal
 
-from ._concurrency import Interruptible, Permits, Runtime
+from ._concurrency import (
+    Executor,
+    Interruptible,
+    Monitor,
+    Permits,
+    Runtime,
+)
 from ._hedging import Race, Races
 from ._protocol import Response, Route, parse_head, parse_length
 from ._retries import LONG_POLL_SECONDS_MIN, Attempts
@@ -149,8 +155,23 @@ class Connection:
         return text
 
 
+class _Dial:
+    """A connection that is being opened in the background. `_Pool.changed` guards the fields."""
+
+    def __init__(self) -> None:
+        self.connection: Connection | None = None
+        self.error: Exception | None = None
+        self.is_wanted = True
+        self.interruptible = Interruptible()
+
+
 class _Pool:
-    """The connections to one node."""
+    """The connections to one node.
+
+    A busy proxy can take seconds to accept a connection, while it serves those that it has. So once
+    connecting is slow, a request takes whichever is ready first: its new connection, or one that
+    becomes idle. The other one stays in the pool.
+    """
 
     def __init__(self, route: Route, ssl_context: ssl.SSLContext | None) -> None:
         self.route = route
@@ -164,6 +185,42 @@ class _Pool:
         # Oldest first. Only atomic operations are used, so it needs no lock.
         self._idle: deque[Connection] = deque()
         self._closed = False
+        self.dials: set[_Dial] = set()
+        self.changed = Monitor()
+        self._executor = Executor()
+
+    def dial(self, url: str, deadline: float) -> _Dial:
+        dial = _Dial()
+        self.dials.add(dial)
+        self._executor.start(self._run_dial, dial, url, deadline)
+        return dial
+
+    def _run_dial(self, dial: _Dial, url: str, deadline: float) -> None:
+        connection = Connection(url)
+        is_open = False
+        try:
+            with dial.interruptible:
+                connection.open(self.route, self.ssl_context, deadline)
+            is_open = True
+        except Exception as error:
+            dial.error = error
+        finally:
+            with self.changed:
+                self.dials.remove(dial)
+                if not is_open:
+                    connection.socket.close()
+                elif dial.is_wanted:
+                    dial.connection = connection
+                else:
+                    self.put(connection)
+
+    def abandon(self, dial: _Dial) -> None:
+        with self.changed.lock:
+            dial.is_wanted = False
+            if dial.connection:
+                self.put(dial.connection)
+            elif self._closed:
+                dial.interruptible.interrupt()
 
     def take(self, reconnect_at: float) -> Connection | None:
         oldest = max(monotonic() - _IDLE_SECONDS_MAX, reconnect_at)
@@ -178,11 +235,16 @@ class _Pool:
     def put(self, connection: Connection) -> None:
         connection.idle_since = monotonic()
         self._idle.append(connection)
+        if self.dials:
+            self.changed.wake()
         if self._closed:
             self.close()
 
     def close(self) -> None:
         self._closed = True
+        for dial in list(self.dials):
+            if not dial.is_wanted:
+                dial.interruptible.interrupt()
         with suppress(IndexError):
             while True:
                 self._idle.pop().socket.close()
@@ -214,9 +276,10 @@ class Exchange:
         self.request = request
         self._attempts = attempts
         self._limit = pool.limits.get((traffic, is_hedge))
-        self._needs_new_connection = is_hedge and len(attempts.nodes) == 1
+        self.needs_new_connection = is_hedge and len(attempts.nodes) == 1
         self._has_permit = False
         self._connection: Connection | None = None
+        self._dial: _Dial | None = None
         self._head: Response | None = None
         self._responded_at = 0.0
         self._is_reusable = False
@@ -230,7 +293,7 @@ class Exchange:
         """Returns `None` if the request is overdue, and an `Race` must continue it."""
         pause_at = self.overdue_at
         try:
-            self.connect(min(pause_at, self.deadline))
+            self.connect(min(pause_at, self.deadline), is_overdue=False)
             self.send()
             # A longer poll pauses before it is overdue, because only a race notices that another
             # call has found its node silent.
@@ -247,8 +310,8 @@ class Exchange:
                 return None
             raise
 
-    def connect(self, deadline: float) -> None:
-        """After a timeout, calling this again starts over with a new connection."""
+    def connect(self, deadline: float, *, is_overdue: bool = True) -> None:
+        """Can be called again after a timeout."""
         if self._limit and not self._has_permit:
             if not self._limit.acquire(deadline):
                 detail = f"{self.url}: timed out waiting for one of {_CONNECTIONS_MAX} connections"
@@ -256,20 +319,37 @@ class Exchange:
             self._has_permit = True
         if self._connection:
             self._connection.socket.close()
-        if self._is_cancelled:
+            self._connection = None
+        if self._is_cancelled or self._take_connection():
             return
-        self._connection = (
-            None
-            if self._needs_new_connection
-            else self._pool.take(self._attempts.nodes.reconnect_at[self.url])
-        )
-        if self._connection is None:
+        if is_overdue or self._pool.dials:
+            self._await_connection(deadline)
+        else:
             self._connection = Connection(self.url)
             self._connection.open(self._pool.route, self._pool.ssl_context, deadline)
+
+    def _take_connection(self) -> bool:
+        if self._dial and self._dial.connection:
+            self._connection = self._dial.connection
+            self._dial = None
+        elif not self.needs_new_connection:
+            self._connection = self._pool.take(self._attempts.nodes.reconnect_at[self.url])
+        return self._connection is not None
+
+    def _await_connection(self, deadline: float) -> None:
+        dial = self._dial = self._dial or self._pool.dial(self.url, self.deadline)
+        self._pool.changed.until(
+            lambda: self._is_cancelled or self._take_connection() or dial.error, deadline
+        )
+        if self._connection is None and not self._is_cancelled:
+            if dial.error:
+                raise dial.error
+            raise _unreachable(self.url, "connecting timed out") from TimeoutError()
 
     def send(self) -> None:
         assert self._connection
         self.is_sent = True
+        self._abandon_dial()
         self.overdue_at += self.wait
         self._connection.socket.send(self.request)
 
@@ -304,7 +384,8 @@ class Exchange:
         self.interruptible.interrupt()
         if self.is_sent and self._connection:
             self._connection.socket.interrupt()
-        # A thread that is connecting cannot be interrupted, and must not hold up other calls.
+        if self._dial:
+            self._pool.changed.wake()
         self._release_permit()
 
     def close(self) -> None:
@@ -316,7 +397,13 @@ class Exchange:
         elif self._connection:
             self._connection.socket.close()
         self._connection = None
+        self._abandon_dial()
         self._release_permit()
+
+    def _abandon_dial(self) -> None:
+        if self._dial:
+            self._pool.abandon(self._dial)
+            self._dial = None
 
     def _release_permit(self) -> None:
         if self._limit and self._has_permit:
@@ -390,7 +477,7 @@ class Http:
         if response is None:
             return Race(state.races, attempts, exchange, create).run()
         exchange.close()
-        attempts.nodes.record_response(url, earns_tokens=response.status < 400)
+        attempts.nodes.record_response(url, response.headers, earns_tokens=response.status < 400)
         return response
 
     def stream(

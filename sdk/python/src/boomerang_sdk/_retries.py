@@ -8,7 +8,7 @@ import random
 import re
 import secrets
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from datetime import timedelta
 
 from ._leaders import LeaderTable, LeaderTables
@@ -94,6 +94,8 @@ class Nodes:
         """When each address was last found to be silent."""
         self.reconnect_at = dict.fromkeys(self.urls, -math.inf)
         """Connections that became idle before this time are not reused."""
+        self.is_proxy = False
+        """Whether responses come through an HTTP proxy, which picks a node for each request."""
         self._responded_at = dict.fromkeys(self.urls, -math.inf)
         self._failed_at = dict.fromkeys(self.urls, -math.inf)
         self.leaders = LeaderTables()
@@ -159,18 +161,21 @@ class Nodes:
         self.rotate_from(url, is_down=True)
         return False
 
-    def record_response(self, url: str, earns_tokens: bool) -> None:
+    def record_response(self, url: str, headers: Mapping[str, str], earns_tokens: bool) -> None:
+        # A node sends neither header.
+        self.is_proxy = "server" in headers or "via" in headers
         self._responded_at[url] = time.monotonic()
         if earns_tokens:
             self._tokens += _TOKENS_PER_CALL
 
-    def record_overtaken(self, url: str, since: float) -> bool:
+    def record_overtaken(self, url: str, since: float, *, was_sent: bool) -> bool:
         """Notes that a hedge has won against `url`. Returns true if that node is newly silent.
 
         since: when its response was due.
+        was_sent: false if the request had no connection, which says nothing about the open ones.
         """
         is_silent = self._responded_at[url] < since
-        if is_silent or len(self) == 1:
+        if is_silent or (was_sent and len(self) == 1 and not self.is_proxy):
             self.reconnect_at[url] = time.monotonic()
         if not is_silent or self.silent_at[url] >= since:
             return False
@@ -297,8 +302,12 @@ class Attempts:
         # `Unreachable` has a status if it comes from a proxy, which may have other nodes.
         may_reach_another = is_down and (error.status or not isinstance(error, Unreachable))
         if len(self.nodes) == 1 and may_reach_another and self._failures <= _RECONNECTS_MAX:
-            self.nodes.reconnect_at[self.url] = time.monotonic()
+            if not (self.nodes.is_proxy and isinstance(error, NotLeader)):
+                self.nodes.reconnect_at[self.url] = time.monotonic()
             return 0.0
+        if len(self.nodes) == 1 and self.nodes.is_proxy and isinstance(error, NotLeader):
+            # Each node may have a proxy of its own, behind a load balancer.
+            self.nodes.reconnect_at[self.url] = time.monotonic()
         # Try each of the other nodes once before backing off.
         if is_down and self._failures < len(self.nodes):
             return 0.0

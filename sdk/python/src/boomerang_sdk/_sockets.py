@@ -41,16 +41,28 @@ def _is_readable(descriptor: int) -> bool:
     return bool(poller.poll(0))
 
 
+def _clear_tls_errors() -> None:
+    """Empties this thread's OpenSSL error queue.
+
+    Python leaves a failed system call there, and then raises it for the thread's next read on any
+    TLS connection (CPython issue 148594). It clears the queue when it rejects a list of ciphers.
+    """
+    with suppress(ssl.SSLError):
+        ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).set_ciphers("none")
+
+
 class Socket:
     def __init__(self) -> None:
         self._socket: Any = None
         self._unsent = _NO_DATA
+        self._is_tls = False
 
     def connect(self, host: str, port: int, deadline: float) -> None:
         self._socket = socket.create_connection((host, port), _timeout(deadline))
         self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
 
     def start_tls(self, context: ssl.SSLContext, host: str, deadline: float) -> None:
+        self._is_tls = True
         self._socket.settimeout(_timeout(deadline))
         self._socket = context.wrap_socket(self._socket, server_hostname=host)
 
@@ -73,7 +85,15 @@ class Socket:
 
     def is_idle(self) -> bool:
         """False if the peer has closed the connection or sent unexpected data."""
-        return not _is_readable(self._socket.fileno())
+        if not _is_readable(self._socket.fileno()):
+            return True
+        # A new TLS connection receives session tickets, which a read consumes.
+        try:
+            self._socket.setblocking(False)
+            self._socket.recv(1)
+        except OSError as error:
+            return isinstance(error, ssl.SSLWantReadError)
+        return False
 
     def interrupt(self) -> None:
         """Ends a `receive` that is in progress. Thread-safe."""
@@ -84,6 +104,8 @@ class Socket:
     def close(self) -> None:
         if self._socket:
             self._socket.close()
+        if self._is_tls:
+            _clear_tls_errors()
 
 
 class AsyncSocket(asyncio.BufferedProtocol):

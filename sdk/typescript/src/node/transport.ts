@@ -2,6 +2,8 @@
 // request than a node needs to store a job, so they would limit the rate of a sequential caller.
 //
 // Each request in flight has its own connection, so a long poll never delays a heartbeat.
+// A request that finds none idle takes whichever is ready first: its new one, or one that becomes
+// idle. A busy proxy can take seconds to accept a connection, while it serves those that it has.
 import { Buffer } from "node:buffer";
 import * as http from "node:http";
 import * as https from "node:https";
@@ -117,6 +119,8 @@ class Pool {
   readonly pathPrefix: string;
   /** Most recently used last, so that surplus connections time out. */
   readonly idle: Connection[] = [];
+  /** Those that are still connecting, and whose request may use another. Oldest first. */
+  readonly waiting = new Set<Connection>();
 
   constructor(
     readonly url: URL,
@@ -186,7 +190,9 @@ class Connection {
     this.#socket.once(isSecure ? "secureConnect" : "connect", () => {
       this.#socket.setNoDelay();
       this.#state = "new";
-      this.#write();
+      pool.waiting.delete(this);
+      if (this.#exchange) this.#write();
+      else this.#release();
     });
     this.#socket.on("error", (error) => this.#disconnected(error));
     this.#socket.on("end", () => {
@@ -200,7 +206,8 @@ class Connection {
     this.#socket.ref();
     exchange.request.attempt.abort = this.#abort;
     if (this.#state !== "connecting") return this.#write();
-    const { connectTimeout } = exchange.request.attempt;
+    const { connectTimeout, newConnection } = exchange.request.attempt;
+    if (!newConnection) this.#pool.waiting.add(this);
     this.#setDeadline(Math.min(exchange.deadline, performance.now() + connectTimeout));
   }
 
@@ -236,10 +243,28 @@ class Connection {
     this.#takeExchange()?.resolve(response);
     // A server can reject a request before it has read all of it.
     if (!response.keepAlive || this.#socket.writableLength) return this.close();
+    this.#release();
+  }
+
+  #release(): void {
     this.#state = "reused";
     this.#socket.unref();
     this.#setDeadline(performance.now() + IDLE_TIMEOUT_MS);
     this.#pool.idle.push(this);
+    // First let the caller see the response. It may cancel a waiting request, or leave this node.
+    if (this.#pool.waiting.size) setImmediate(() => this.#serveWaiting());
+  }
+
+  /** If still idle, takes over the request that has waited longest for a connection. */
+  #serveWaiting(): void {
+    const [connecting] = this.#pool.waiting;
+    const index = this.#pool.idle.indexOf(this);
+    if (!connecting || index < 0) return;
+    this.#pool.idle.splice(index, 1);
+    this.send(connecting.#takeExchange()!);
+    // It continues, or the pool would never grow if a handshake takes longer than a request.
+    connecting.#socket.unref();
+    connecting.#setDeadline(performance.now() + IDLE_TIMEOUT_MS);
   }
 
   #disconnected(error: Error): void {
@@ -283,6 +308,7 @@ class Connection {
     const exchange = this.#exchange;
     if (exchange) exchange.request.attempt.abort = undefined;
     this.#exchange = this.#response = undefined;
+    this.#pool.waiting.delete(this);
     return exchange;
   }
 }
