@@ -221,14 +221,15 @@ class Benchmark:
             names = [PROXY_NAME if via in PROXIES else SERVICE_NAME]
         job_seconds = self.args.time + HEALING_SECONDS
         # A worker renews a lease after a third, and stops the handler a tenth before it expires. So
-        # a heartbeat may be held for 2.3 s, or for 2.8 s behind a proxy.
-        lease_seconds = HELD_SECONDS_MAX[via] + 2
+        # a heartbeat may be held for 2.3 s, or for 2.8 s behind a proxy. The Rust worker stops two
+        # tenths early, to leave a grace period, and needs another second for the same limits.
+        lease_seconds = {client: HELD_SECONDS_MAX[via] + (3 if client == "rust" else 2) for client in clients}
         with contextlib.ExitStack() as stack:
             if via in PROXIES:
                 self.testbed.start_proxy(stack.callback, via)
                 self.check_reported_address()
             self.applications = [
-                Application(stack.callback, self.testbed, client, self.commands[client], names, job_seconds, lease_seconds)
+                Application(stack.callback, self.testbed, client, self.commands[client], names, job_seconds, lease_seconds[client])
                 for client in clients
             ]
             self.create_ticks()
