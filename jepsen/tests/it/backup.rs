@@ -26,8 +26,8 @@ fn run(args: &[&str]) -> (Option<i32>, String) {
 }
 
 #[test]
-#[ignore = "ci: cluster"]
-fn correct_backup_and_restore_pass() {
+#[ignore = "qualify: cluster"]
+fn qualify_correct_backup_and_restore_pass() {
     let (code, text) = run(if timing_enforced() { &["--strict"] } else { &[] });
     assert_eq!(code, Some(0), "{text}");
     for checker in ["restored", "cut", "tokens", "paused", "finished", "nodes"] {

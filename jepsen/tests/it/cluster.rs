@@ -228,10 +228,10 @@ const TASKS: usize = 300;
 
 /// Number of acknowledged tasks that survive a power loss on all machines at once.
 async fn tasks_surviving_blackout(inject: &[Fault]) -> usize {
-    let cluster =
-        Cluster::start(ClusterSettings { inject: inject.to_vec(), ..settings() }, recorder())
-            .await
-            .unwrap();
+    // On a busy machine, the default causes elections, which leave some outcomes unknown.
+    let node_flags = &["--failover-timeout=3s"];
+    let settings = ClusterSettings { inject: inject.to_vec(), node_flags, ..settings() };
+    let cluster = Cluster::start(settings, recorder()).await.unwrap();
     assert!(cluster.has_disks(), "this test needs root, for loop devices");
     let tasks = TASKS.to_string();
     let register = ["register", "--keep", "--quiet", "--connections", "1", "--tasks", &tasks];
@@ -256,8 +256,8 @@ async fn tasks_surviving_blackout(inject: &[Fault]) -> usize {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "ci: needs root"]
-async fn blackout_loses_tasks_only_without_fsync() {
+#[ignore = "qualify: needs root"]
+async fn qualify_blackout_loses_tasks_only_without_fsync() {
     let surviving = tasks_surviving_blackout(&[]).await;
     assert_eq!(surviving, TASKS);
     let surviving = tasks_surviving_blackout(&[Fault::SkipFsync]).await;

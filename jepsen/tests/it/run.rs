@@ -48,8 +48,8 @@ fn output_text(output: &Output) -> String {
 
 /// The smoke suite shows that a cluster without these bugs passes.
 #[test]
-#[ignore = "ci: injected fault"]
-fn injected_bugs_are_detected() {
+#[ignore = "qualify: injected fault"]
+fn qualify_injected_bugs_are_detected() {
     let output = run(&["--inject", "fire-early,skip-idempotency,diverge-replicas"]);
     let text = output_text(&output);
     assert_eq!(output.status.code(), Some(1), "{text}");

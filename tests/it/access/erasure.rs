@@ -288,8 +288,8 @@ impl Tenant {
 }
 
 #[test]
-#[ignore = "ci: cluster"]
-fn erased_data_is_in_no_file_and_no_response() {
+#[ignore = "qualify: cluster"]
+fn qualify_erased_data_is_in_no_file_and_no_response() {
     let cluster = Cluster::with_peers(3, &["--shards", "3", "--job-log-replicas", "3"]);
     let runtime = Runtime::new().unwrap();
     let client = runtime.block_on(async { rest::client() });

@@ -47,8 +47,8 @@ fn readable_kinds(rows: &[(Vec<u8>, Vec<u8>)], keyring: &Keyring) -> BTreeSet<St
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "ci: cluster"]
-async fn leaked_key_opens_no_secret_after_a_rotation() {
+#[ignore = "qualify: cluster"]
+async fn qualify_leaked_key_opens_no_secret_after_a_rotation() {
     let temp = tempfile::tempdir().unwrap();
     let [key_file, workflow, backups] =
         ["key", "w.yaml", "backups"].map(|name| temp.path().join(name));

@@ -742,8 +742,8 @@ fn controller_recovers_from_failed_etcd_write() {
 }
 
 #[test]
-#[ignore = "ci: cluster"]
-fn etcd_outage_blocks_only_placement_changes() {
+#[ignore = "qualify: cluster"]
+fn qualify_etcd_outage_blocks_only_placement_changes() {
     let mut etcd = Etcd::start();
     // Nodes learn each other's addresses from etcd, so a node must restart on the same address.
     let flags = |id| {

@@ -400,8 +400,8 @@ fn task_due_in(payload: String, delay_ms: u64) -> proto::Task {
 /// Kills a leader while thousands of registrations are in flight, and then sends more, singly and
 /// in batches. The caller must see no error, and each task must be stored once and fire.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-#[ignore = "ci: cluster"]
-async fn rust_client_hides_leader_failure() {
+#[ignore = "qualify: cluster"]
+async fn qualify_rust_client_hides_leader_failure() {
     const TASKS: usize = 6_000;
     const BATCHES: usize = 20;
     const BATCH_SIZE: usize = 100;

@@ -112,8 +112,8 @@ async fn rebalance_to_more_shards_loses_no_tasks() {
 
 /// Cancels after a varying number of polls, so that the cancellations meet different phases.
 #[tokio::test]
-#[ignore = "ci: slow"]
-async fn cancelled_rebalance_keeps_every_task_and_can_continue() {
+#[ignore = "qualify: slow"]
+async fn qualify_cancelled_rebalance_keeps_every_task_and_can_continue() {
     let node = NodeProcess::start(&["--shards", "1"]);
     let client = admin(&node).await;
     let registered = create_all(&client, (0..TASKS).map(task_due_in_an_hour).collect()).await;

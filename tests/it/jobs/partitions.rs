@@ -12,8 +12,8 @@ const PARTITIONS: usize = 16;
 const JOBS: usize = 10 * PARTITIONS;
 
 #[test]
-#[ignore = "ci: cluster"]
-fn worker_needs_one_forwarded_request_per_partition_with_jobs() {
+#[ignore = "qualify: cluster"]
+fn qualify_worker_needs_one_forwarded_request_per_partition_with_jobs() {
     let cluster = Cluster::with_peers(3, &["--shards", "3"]);
     let node = &cluster.nodes[0];
     let runtime = Runtime::new().unwrap();
@@ -73,9 +73,13 @@ fn worker_needs_one_forwarded_request_per_partition_with_jobs() {
         });
     }
 
-    eventually_within(TIMEOUT, "polls skip the empty partitions", || match poll("50ms") {
-        (_, 0) => Ok(()),
-        (_, forwarded) => Err(forwarded),
+    eventually_within(TIMEOUT, "polls skip the empty partitions", || {
+        // A poll starts to watch the partitions only if it has time left after asking them all.
+        poll("3s");
+        match poll("50ms") {
+            (_, 0) => Ok(()),
+            (_, forwarded) => Err(forwarded),
+        }
     });
     for slot in 0..PARTITIONS {
         post("/v1/jobs", json!({"queue": "q", "idempotency_key": format!("~{slot}~late")}));

@@ -67,8 +67,8 @@ fn failover_with_etcd_loses_nothing() {
 
 /// A frozen process leaves its connections open, like a machine that lost power.
 #[test]
-#[ignore = "ci: load test"]
-fn registrations_continue_when_leader_is_frozen() {
+#[ignore = "qualify: load test"]
+fn qualify_registrations_continue_when_leader_is_frozen() {
     let mut cluster = Cluster::with_peers(3, &[FAST_FAILOVER]);
     let victim = busiest(&cluster);
     let load =
@@ -126,8 +126,8 @@ fn quorum_loss_loses_no_acknowledged_task() {
 }
 
 #[test]
-#[ignore = "ci: load test"]
-fn rolling_restart_does_not_disrupt_clients() {
+#[ignore = "qualify: load test"]
+fn qualify_rolling_restart_does_not_disrupt_clients() {
     let mut cluster = Cluster::with_peers(3, &[FAST_FAILOVER]);
 
     let load = cluster.load(&["--tasks", "6000", "--spread", "20s", "--lead", "3s"]);
@@ -200,8 +200,8 @@ fn qualify_adding_shards_under_load_survives_node_crash() {
 /// A replacement node with a new ID rebuilds the lost replicas from snapshots while the load
 /// continues.
 #[test]
-#[ignore = "ci: load test"]
-fn node_with_lost_disk_is_replaced_under_new_id() {
+#[ignore = "qualify: load test"]
+fn qualify_node_with_lost_disk_is_replaced_under_new_id() {
     let etcd = Etcd::start();
     let flags = ["--node-grace", "2s"];
     let mut cluster = Cluster::with_etcd(3, &etcd.url(), &flags);
@@ -223,8 +223,8 @@ fn node_with_lost_disk_is_replaced_under_new_id() {
 /// node must remove its old replica before it can host the new one, and the replicas being removed
 /// may be the only ones that know that removing it is safe.
 #[test]
-#[ignore = "ci: load test"]
-fn replica_moves_away_and_back() {
+#[ignore = "qualify: load test"]
+fn qualify_replica_moves_away_and_back() {
     let etcd = Etcd::start();
     let cluster = Cluster::with_etcd(4, &etcd.url(), &[]);
     cluster.wait_until_replicated(3);

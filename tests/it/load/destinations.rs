@@ -185,8 +185,8 @@ async fn many_hung_receivers_do_not_block_other_clients() {
 /// With nothing listening, 5,000 tasks exhaust their attempts according to their retry policy. The
 /// circuit breaker fails most of the 15,000 attempts without connecting.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "ci: load test"]
-async fn dead_receiver_exhausts_attempts_with_few_dispatches() {
+#[ignore = "qualify: load test"]
+async fn qualify_dead_receiver_exhausts_attempts_with_few_dispatches() {
     const TASKS: usize = 5_000;
     let node = NodeProcess::start(&[]);
     let client = admin(&node).await;

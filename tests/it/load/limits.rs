@@ -55,8 +55,8 @@ fn window_counts(times: &[Instant]) -> Vec<usize> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "ci: three nodes for 30 s"]
-async fn rate_limit_holds_across_three_nodes_and_a_failover() {
+#[ignore = "qualify: three nodes for 30 s"]
+async fn qualify_rate_limit_holds_across_three_nodes_and_a_failover() {
     const RATE: u32 = 50;
     // A slow failover would leave a gap in the window, which could hide a burst.
     let mut cluster = ThreeNodes::from_nodes(Cluster::with_peers(3, &[FAST_FAILOVER]).nodes);

@@ -54,8 +54,8 @@ impl DeliveryLog {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "ci: load test"]
-async fn random_kills_under_load_lose_nothing() {
+#[ignore = "qualify: load test"]
+async fn qualify_random_kills_under_load_lose_nothing() {
     let seed = seed::one();
     let mut rng = seed.rng();
     // Use a fixed port, so that clients can reconnect after a restart.

@@ -33,8 +33,8 @@ fn upgrade(cluster: &Cluster, flags: &[&str]) -> (u64, u64) {
 }
 
 #[test]
-#[ignore = "ci: cluster"]
-fn rolling_upgrade_and_rollback_lose_nothing() {
+#[ignore = "qualify: cluster"]
+fn qualify_rolling_upgrade_and_rollback_lose_nothing() {
     let older = Release::current();
     let newer = Release::next();
     let from = u64::from(Format::NEWEST.0);

@@ -178,8 +178,8 @@ fn run_with_leader_kills(steps: usize, kills: usize) {
 }
 
 #[test]
-#[ignore = "ci: load test"]
-fn run_survives_leader_kills() {
+#[ignore = "qualify: load test"]
+fn qualify_run_survives_leader_kills() {
     run_with_leader_kills(600, 2);
 }
 

@@ -111,8 +111,8 @@ fn assert_panic_exits(component: &str, flags: &[&str]) {
 }
 
 #[test]
-#[ignore = "ci: slow"]
-fn node_exits_when_component_panics() {
+#[ignore = "qualify: slow"]
+fn qualify_node_exits_when_component_panics() {
     ALWAYS.iter().for_each(|component| assert_panic_exits(component, &[]));
     assert_panic_exits(
         WITH_FAKTORY,

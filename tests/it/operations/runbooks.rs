@@ -14,8 +14,8 @@ use crate::common::node::{boomerang, free_address};
 const ADDRESS_COUNT: usize = 12;
 
 #[test]
-#[ignore = "ci: cluster"]
-fn every_runbook_leaves_a_whole_cluster() {
+#[ignore = "qualify: cluster"]
+fn qualify_every_runbook_leaves_a_whole_cluster() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let temp = tempfile::tempdir().unwrap();
 

@@ -115,8 +115,8 @@ async fn bulk_change_resumes_after_restart() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "ci: cluster"]
-async fn bulk_change_resumes_on_new_leader() {
+#[ignore = "qualify: cluster"]
+async fn qualify_bulk_change_resumes_on_new_leader() {
     let mut cluster =
         tokio::task::block_in_place(|| Cluster::with_peers(3, &["--insecure-plaintext"]));
     assert_bulk_change_survives_kill(cluster.nodes[1].started.http, || {

@@ -73,8 +73,8 @@ async fn relaying_nodes(node: &NodeProcess) -> BTreeSet<String> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "ci: starts a cluster, and needs root for mount namespaces"]
-async fn node_without_egress_relays_until_it_can_connect() {
+#[ignore = "qualify: starts a cluster, and needs root for mount namespaces"]
+async fn qualify_node_without_egress_relays_until_it_can_connect() {
     let dir = tempfile::tempdir().unwrap();
     let hosts = ["1", "2", "3"].map(|node| dir.path().join(node));
     for (path, text) in hosts.iter().zip([CORRECT_HOSTS, CORRECT_HOSTS, WRONG_HOSTS]) {

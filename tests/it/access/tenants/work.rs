@@ -121,8 +121,8 @@ async fn flood_of_writes_does_not_reject_another_namespace() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "ci: floods a node for several seconds"]
-async fn flood_of_one_slot_does_not_reject_another_namespace_in_that_slot() {
+#[ignore = "qualify: floods a node for several seconds"]
+async fn qualify_flood_of_one_slot_does_not_reject_another_namespace_in_that_slot() {
     let tenants = Tenants::start().await;
     let count = AtomicU64::new(0);
     let task_in_slot = || {
