@@ -483,20 +483,26 @@ def test_long_poll_is_hedged_only_after_its_wait(harness: Harness) -> None:
     assert not other.requests
 
 
-def test_calls_share_a_working_connection_while_none_can_be_opened(harness: Harness) -> None:
+@pytest.mark.parametrize("may_hedge", [False, True])
+def test_calls_share_a_working_connection_while_none_can_be_opened(
+    harness: Harness, may_hedge: bool
+) -> None:
     """A proxy that is short of CPU time serves its connections, but is slow to accept new ones."""
     delays = iter([0, 1.5])
     server = harness.serve(lambda request: slowly(next(delays, 0))(request))
     client = harness.client(server.url, hedge_delay="1s")
     harness.call(client.get_clock)
-    client._nodes.take_tokens = lambda _: False
+    client._nodes.take_tokens = lambda _: may_hedge
     server.shutdown()
     server.socket.listen(0)
     # This fills the queue of connections that wait to be accepted.
     with socket.create_connection(server.socket.getsockname()):
         for call in [harness.start(client.get_clock) for _ in range(2)]:
             call.result()
-        harness.call(client.get_clock)
+        for _ in range(40):
+            for call in [harness.start(client.get_clock) for _ in range(3)]:
+                call.result()
+        assert len(client._http._state.pools[server.url].dials) < 30
 
 
 def test_unsafe_call_fails_over_while_connecting(harness: Harness, certificate: Path) -> None:

@@ -315,9 +315,14 @@ test("calls share a working connection while none can be opened", LIMIT, async (
   const url = node.url.replace("127.0.0.1", "localhost");
   const client = connect([url], { hedgeDelay: false });
   await client.getQueue("a");
-  t.mock.method(dns, "lookup", () => {});
+  const lookup = t.mock.method(dns, "lookup", () => {});
   await Promise.all([getQueues(client, 5), sendUnsafe(client)]);
   assert.equal(node.requests, 1 + 5 + 1);
+
+  // The connections that are still being opened do not pile up. Each gives up after 4 s.
+  const startedAt = performance.now();
+  for (let round = 0; round < 40; round++) await getQueues(client, 3);
+  assert(lookup.mock.callCount() < 30 * Math.ceil((performance.now() - startedAt) / 3_000));
 });
 
 const leaseOn = (id: string) => ({

@@ -209,6 +209,9 @@ class AsyncRace:
                         if not self._attempts.idempotent:
                             self._declare_winner(exchange)
                         exchange.send()
+                        # A copy that took over this connection would be cancelled, and close it.
+                        for other in self._in_flight:
+                            other.needs_new_connection |= other.url == exchange.url
                 outcome = await exchange.receive()
         except Exception as error:
             outcome = error

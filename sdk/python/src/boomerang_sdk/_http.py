@@ -35,6 +35,8 @@ Traffic = Literal["calls", "heartbeats", "polls"]
 """Each kind has its own connection limit, so none can delay another. `polls` has no limit."""
 
 _CONNECTIONS_MAX = 100
+# Beyond this many dials that no request waits for, a request takes over one of them.
+_SPARE_DIALS_MAX = 16
 # Well below the 10 s after which a node closes an idle connection, so that a request does not race
 # with the close.
 _IDLE_SECONDS_MAX = 5.0
@@ -185,15 +187,20 @@ class _Pool:
         # Oldest first. Only atomic operations are used, so it needs no lock.
         self._idle: deque[Connection] = deque()
         self._closed = False
-        self.dials: set[_Dial] = set()
+        self.dials: list[_Dial] = []
         self.changed = Monitor()
         self._executor = Executor()
 
     def dial(self, url: str, deadline: float) -> _Dial:
-        dial = _Dial()
-        self.dials.add(dial)
-        self._executor.start(self._run_dial, dial, url, deadline)
-        return dial
+        with self.changed.lock:
+            spare = [dial for dial in self.dials if not dial.is_wanted]
+            if len(spare) >= _SPARE_DIALS_MAX:
+                spare[-1].is_wanted = True
+                return spare[-1]
+            dial = _Dial()
+            self._executor.start(self._run_dial, dial, url, deadline)
+            self.dials.append(dial)
+            return dial
 
     def _run_dial(self, dial: _Dial, url: str, deadline: float) -> None:
         connection = Connection(url)

@@ -34,6 +34,8 @@ Traffic = Literal["calls", "heartbeats", "polls"]
 """Each kind has its own connection limit, so none can delay another. `polls` has no limit."""
 
 _CONNECTIONS_MAX = 100
+# Beyond this many dials that no request waits for, a request takes over one of them.
+_SPARE_DIALS_MAX = 16
 # Well below the 10 s after which a node closes an idle connection, so that a request does not race
 # with the close.
 _IDLE_SECONDS_MAX = 5.0
@@ -186,15 +188,20 @@ class _Pool:
         # Oldest first. Only atomic operations are used, so it needs no lock.
         self._idle: deque[AsyncConnection] = deque()
         self._closed = False
-        self.dials: set[_Dial] = set()
+        self.dials: list[_Dial] = []
         self.changed = AsyncMonitor()
         self._executor = AsyncExecutor()
 
     def dial(self, url: str, deadline: float) -> _Dial:
-        dial = _Dial()
-        self.dials.add(dial)
-        self._executor.start(self._run_dial, dial, url, deadline)
-        return dial
+        with self.changed.lock:
+            spare = [dial for dial in self.dials if not dial.is_wanted]
+            if len(spare) >= _SPARE_DIALS_MAX:
+                spare[-1].is_wanted = True
+                return spare[-1]
+            dial = _Dial()
+            self._executor.start(self._run_dial, dial, url, deadline)
+            self.dials.append(dial)
+            return dial
 
     async def _run_dial(self, dial: _Dial, url: str, deadline: float) -> None:
         connection = AsyncConnection(url)

@@ -25,6 +25,8 @@ import { ResponseParser } from "./response.js";
  * is after 10 s for a node, and after 5 s for some proxies.
  */
 const IDLE_TIMEOUT_MS = 4_000;
+/** Beyond this many spare connections, a request takes over one instead of opening another. */
+const SPARE_MAX = 16;
 /** All connections read into this buffer, and process its contents before the next read. */
 const READ_BUFFER = Buffer.allocUnsafeSlow(64 << 10);
 
@@ -121,6 +123,8 @@ class Pool {
   readonly idle: Connection[] = [];
   /** Those that are still connecting, and whose request may use another. Oldest first. */
   readonly waiting = new Set<Connection>();
+  /** Those that are still connecting, and whose request has moved to another. */
+  readonly spare = new Set<Connection>();
 
   constructor(
     readonly url: URL,
@@ -135,7 +139,7 @@ class Pool {
       // The idle timer is late if the process was suspended or the event loop was blocked.
       if (now < connection.deadline) return connection;
     }
-    return new Connection(this);
+    return this.spare.size < SPARE_MAX ? new Connection(this) : [...this.spare].at(-1)!;
   }
 }
 
@@ -191,6 +195,7 @@ class Connection {
       this.#socket.setNoDelay();
       this.#state = "new";
       pool.waiting.delete(this);
+      pool.spare.delete(this);
       if (this.#exchange) this.#write();
       else this.#release();
     });
@@ -207,6 +212,7 @@ class Connection {
     exchange.request.attempt.abort = this.#abort;
     if (this.#state !== "connecting") return this.#write();
     const { connectTimeout, newConnection } = exchange.request.attempt;
+    this.#pool.spare.delete(this);
     if (!newConnection) this.#pool.waiting.add(this);
     this.#setDeadline(Math.min(exchange.deadline, performance.now() + connectTimeout));
   }
@@ -214,6 +220,7 @@ class Connection {
   close(): void {
     this.#socket.destroy();
     this.#alarm.clear();
+    this.#pool.spare.delete(this);
     const index = this.#pool.idle.indexOf(this);
     if (index >= 0) this.#pool.idle.splice(index, 1);
   }
@@ -263,6 +270,7 @@ class Connection {
     this.#pool.idle.splice(index, 1);
     this.send(connecting.#takeExchange()!);
     // It continues, or the pool would never grow if a handshake takes longer than a request.
+    this.#pool.spare.add(connecting);
     connecting.#socket.unref();
     connecting.#setDeadline(performance.now() + IDLE_TIMEOUT_MS);
   }
