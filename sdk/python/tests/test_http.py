@@ -154,7 +154,7 @@ def test_interrupted_tls_connection_does_not_fail_another(certificate: Path) -> 
 
         def open_pair() -> tuple[Socket, ssl.SSLSocket]:
             client = Socket()
-            client.connect(*listener.getsockname(), deadline)
+            client.connect("127.0.0.1", listener.getsockname()[1], deadline)
             accepted = threads.submit(
                 server_context.wrap_socket, listener.accept()[0], server_side=True
             )
