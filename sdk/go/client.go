@@ -438,7 +438,7 @@ func (n *node) roundTrip(
 	response, err := client.Do(r)
 	switch {
 	case err == nil:
-		// A node sends neither header.
+		// A node sends neither header, so a proxy has added it.
 		n.isProxy.Store(response.Header["Server"] != nil || response.Header["Via"] != nil)
 		return response, nil
 	case dialed.Load() && !connected.Load():
@@ -496,7 +496,7 @@ func (r *retries) pause(ctx context.Context, err error) error {
 func (r *retries) delayAfter(ctx context.Context, err error) (delay time.Duration, mayRetry bool) {
 	nodes := &r.client.nodes
 	if r.failures >= reconnectsMax && r.node != nil {
-		// Each node may have a proxy of its own, behind a load balancer.
+		// Reconnect after all: each node may have a proxy of its own, behind a load balancer.
 		r.node.isProxy.Store(false)
 	}
 	// Switch nodes even if this call is not retried: the node may be hung.

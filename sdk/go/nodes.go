@@ -165,6 +165,7 @@ func (l *nodeList) isConfirmed(err error, rejectedBy *[]*node) bool {
 	if (*rejectedBy)[0] != rejection.node || len(*rejectedBy) > reconnectsMax {
 		return true
 	}
+	// Reconnect even behind a proxy, which may serve only this node.
 	rejection.node.isProxy.Store(false)
 	l.failOver(rejection.node, ErrNotLeader)
 	return false
