@@ -25,7 +25,6 @@ import (
 	"maps"
 	"math"
 	"math/rand/v2"
-	"net"
 	"net/http"
 	"net/http/httptrace"
 	"net/url"
@@ -74,6 +73,7 @@ type Config struct {
 	// For custom certificates or a proxy. It must not limit the number of connections, or long
 	// polls could delay heartbeats. Its redirect policy and Timeout are ignored. To get new
 	// connections after a failure, the client clones the transport if it is an [*http.Transport].
+	// Only the default transport limits its TLS handshakes while a node is slow to accept them.
 	HTTPClient *http.Client
 	// Returns the W3C traceparent of the span in a call's context, or "". The tasks, jobs and runs
 	// that the call creates join that trace.
@@ -160,25 +160,15 @@ func NewClient(config Config) (*Client, error) {
 	if config.HTTPClient != nil {
 		shared.Transport = cmp.Or(config.HTTPClient.Transport, http.DefaultTransport)
 		shared.Jar = config.HTTPClient.Jar
-	} else {
-		// HTTP/1.1 gives each request a connection, so that none waits behind a long poll.
-		shared.Transport = &http.Transport{
-			// A dial continues after its request was cancelled.
-			DialContext:         (&net.Dialer{Timeout: config.AttemptTimeout}).DialContext,
-			Proxy:               http.ProxyFromEnvironment,
-			Protocols:           new(onlyHTTP1()),
-			MaxIdleConnsPerHost: 128,
-			IdleConnTimeout:     5 * time.Second, // A node closes an idle connection after 10 s.
-			TLSHandshakeTimeout: config.AttemptTimeout,
-			DisableCompression:  true, // Otherwise the node compresses every batch of jobs.
-		}
 	}
 	for _, address := range config.URLs {
 		n := &node{url: address}
 		n.http.Store(shared)
 		if config.HTTPClient == nil {
 			// Closing the idle connections to one node must not affect the others.
-			n.http.Store(withEmptyPool(shared))
+			own := *shared
+			own.Transport = newTransport(config.AttemptTimeout)
+			n.http.Store(&own)
 		}
 		c.nodes.all = append(c.nodes.all, n)
 	}
@@ -229,6 +219,8 @@ type request struct {
 	noBackoff bool
 	// An optional, shorter limit for a call with noBackoff.
 	timeout time.Duration
+	// Whether an attempt that has waited long for a connection then gets its whole timeout.
+	restartsTimeout bool
 	// The state to continue from, if an earlier attempt was part of a batch.
 	retries *retries
 	// Where to send the first attempt. Default: the current node.
@@ -369,6 +361,8 @@ func readResponse(response *http.Response) ([]byte, error) {
 type connectOptions struct {
 	isNew   bool          // Bypass the pooled connections.
 	timeout time.Duration // Applies only if it is positive.
+	// If set, it is called when the request has got a connection.
+	onConnect func(waited time.Duration)
 }
 
 // open sends a request and waits for the response's headers. If the node rejects a key from
@@ -409,11 +403,22 @@ func (n *node) roundTrip(
 	body []byte,
 ) (*http.Response, error) {
 	// A custom transport may report neither event, which leaves the outcome unknown.
-	var dialed, connected atomic.Bool
+	var dialed, connected, needsConnection atomic.Bool
+	started := time.Now()
 	ctx = httptrace.WithClientTrace(ctx, &httptrace.ClientTrace{
-		GetConn: func(string) { dialed.Store(true) },
-		GotConn: func(httptrace.GotConnInfo) { connected.Store(true) },
+		GetConn: func(string) {
+			dialed.Store(true)
+			needsConnection.Store(true)
+		},
+		GotConn: func(httptrace.GotConnInfo) {
+			needsConnection.Store(false)
+			if !connected.Swap(true) && options.onConnect != nil {
+				options.onConnect(time.Since(started))
+			}
+		},
 	})
+	defer needsConnection.Store(false)
+	ctx = context.WithValue(ctx, needsConnectionKey{}, &needsConnection)
 	if options.timeout > 0 {
 		var cancel context.CancelCauseFunc
 		ctx, cancel = context.WithCancelCause(ctx)
@@ -495,13 +500,9 @@ func (r *retries) pause(ctx context.Context, err error) error {
 // delayAfter records a transient failure, and returns the delay before the next attempt.
 func (r *retries) delayAfter(ctx context.Context, err error) (delay time.Duration, mayRetry bool) {
 	nodes := &r.client.nodes
-	if r.failures >= reconnectsMax && r.node != nil {
-		// Reconnect after all: each node may have a proxy of its own, behind a load balancer.
-		r.node.isProxy.Store(false)
-	}
 	// Switch nodes even if this call is not retried: the node may be hung.
 	if !errors.Is(ctx.Err(), context.Canceled) {
-		nodes.failOver(r.node, err)
+		nodes.failOver(r.node, err, r.keepsConnections(err))
 	}
 	r.outcomeUnknown = r.outcomeUnknown || errors.Is(err, ErrMaybeDone)
 	r.failures++
@@ -512,6 +513,16 @@ func (r *retries) delayAfter(ctx context.Context, err error) (delay time.Duratio
 		delay = backoff(exponent, err)
 	}
 	return delay, delay < time.Until(r.deadline)
+}
+
+// keepsConnections reports whether a failure says nothing about the open connections.
+func (r *retries) keepsConnections(err error) bool {
+	if !errors.Is(err, ErrNotLeader) {
+		return isConnectFailure(err)
+	}
+	// A proxy may be too busy to accept new connections. But not for long, because each node may
+	// have a proxy of its own, behind a load balancer.
+	return r.failures < reconnectsMax && r.node.isProxy.Load()
 }
 
 // sleep waits after err. If ctx ends first, it returns the call's error.

@@ -155,7 +155,7 @@ func (b *hedgeBudget) refill() {
 type attempt struct {
 	ctx     context.Context
 	cancel  context.CancelFunc
-	timeout *time.Timer          // Set for a claim, whose ctx has no deadline.
+	timeout *time.Timer          // Set if the timeout can restart. Then ctx has no deadline.
 	node    atomic.Pointer[node] // Changes when the attempt follows a redirect.
 	started time.Time
 	options connectOptions
@@ -396,7 +396,7 @@ func (h *hedgedCall) addAttempt(n *node) *attempt {
 		a.wait = 0
 	}
 	timeout := min(h.attemptTimeout, h.retries.deadline.Sub(a.started))
-	if h.resend == jobClaim {
+	if h.resend == jobClaim || h.restartsTimeout {
 		ctx, cancel := context.WithCancelCause(h.ctx)
 		a.ctx = ctx
 		a.timeout = time.AfterFunc(timeout, func() { cancel(context.DeadlineExceeded) })
@@ -407,17 +407,37 @@ func (h *hedgedCall) addAttempt(n *node) *attempt {
 	} else {
 		a.ctx, a.cancel = context.WithTimeout(h.ctx, timeout)
 	}
+	if h.restartsTimeout {
+		// A timeout closes the connection. While connections are scarce, each would otherwise go
+		// to the request that has the least time left, and be lost.
+		a.options.onConnect = func(waited time.Duration) {
+			if waited > timeout/3 {
+				a.timeout.Reset(h.attemptTimeout)
+			}
+		}
+	}
 	if h.resend == unsafeToResend && h.client.config.isHedgingOn() {
 		// Such a request may move on only while it is still connecting. The limit grows, so that a
 		// slow network still connects.
 		a.options.timeout = h.client.config.HedgeDelay << min(h.retries.failures, 8)
 	}
-	// A hedge to the same node avoids its pool, unless markSilent has replaced that since.
-	a.options.isNew = slices.ContainsFunc(h.inFlight, func(other *attempt) bool {
-		return other.node.Load() == n && !h.client.nodes.foundSilentSince(n, other.started)
-	})
+	a.options.isNew = h.mustAvoidPool(n)
 	h.inFlight = append(h.inFlight, a)
 	return a
+}
+
+// mustAvoidPool reports whether the pooled connections to n may be as silent as one in flight.
+func (h *hedgedCall) mustAvoidPool(n *node) bool {
+	nodes := &h.client.nodes
+	if len(h.inFlight) == 1 && n.isProxy.Load() &&
+		nodes.respondedSince(n, h.newest().started.Add(h.newest().wait)) {
+		// The proxy works, and picks a node for each request. It may be slow to accept connections.
+		return false
+	}
+	return slices.ContainsFunc(h.inFlight, func(other *attempt) bool {
+		// markSilent has already emptied the pool of a silent node.
+		return other.node.Load() == n && !nodes.foundSilentSince(n, other.started)
+	})
 }
 
 // send makes an attempt, and sets its data or err.

@@ -15,6 +15,7 @@ import (
 	"sync"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 )
 
@@ -492,14 +493,56 @@ func TestCallsKeepWorkingConnectionWhileNoneCanBeOpened(t *testing.T) {
 		}
 		return dial(ctx, network, address)
 	}
+	fail := func(err error) {
+		retries := client.newRetries(0)
+		retries.node = only
+		retries.delayAfter(t.Context(), err)
+	}
 	held := make(chan error)
 	go func() { _, err := client.GetQueue(t.Context(), "held"); held <- err }()
 	<-arrived
 	// Another call has timed out while the only connection was in use.
-	client.nodes.failOver(only, maybeDone(context.DeadlineExceeded))
+	fail(maybeDone(context.DeadlineExceeded))
 	getQueues(t, client, 5)
 	check(<-held)
 
-	client.nodes.failOver(only, unreachable(context.DeadlineExceeded))
+	fail(unreachable(context.DeadlineExceeded))
 	getQueues(t, client, 1)
+}
+
+func TestOnlyFirstHedgeUsesPoolOfRespondingHTTPProxy(t *testing.T) {
+	for _, test := range []struct{ isProxy, hasResponded, usesPool bool }{
+		{true, true, true}, {true, false, false}, {false, true, false},
+	} {
+		client := hedgingClient(t, Config{URLs: []string{"http://one"}})
+		only := client.nodes.all[0]
+		call := &hedgedCall{client: client, ctx: t.Context()}
+		call.retries = client.newRetries(0)
+		first := call.addAttempt(only)
+		only.isProxy.Store(test.isProxy)
+		if test.hasResponded {
+			only.respondedAt = first.started.Add(time.Millisecond)
+		}
+		equal(t, call.addAttempt(only).options.isNew, !test.usesPool)
+		equal(t, call.addAttempt(only).options.isNew, true)
+	}
+}
+
+func TestShortTimeoutRestartsAfterLongWaitForConnection(t *testing.T) {
+	client := newClient(t, Config{URLs: []string{"http://one"}})
+	for wait, want := range map[time.Duration]time.Duration{
+		100 * time.Millisecond: time.Second,
+		900 * time.Millisecond: 1900 * time.Millisecond,
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			call := &hedgedCall{client: client, ctx: t.Context(), attemptTimeout: time.Second}
+			call.restartsTimeout = true
+			call.retries = client.newRetries(0)
+			a := call.addAttempt(client.nodes.all[0])
+			time.Sleep(wait)
+			a.options.onConnect(wait)
+			<-a.ctx.Done()
+			equal(t, time.Since(a.started), want)
+		})
+	}
 }

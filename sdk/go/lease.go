@@ -563,6 +563,7 @@ func (l *Lease) send(action string, body, result any) error {
 	}
 	r.noBackoff = true
 	r.timeout = l.requestTimeout()
+	r.restartsTimeout = true
 	err := l.worker.client.do(l.ctx, r, result)
 	if errors.Is(err, ErrStaleLease) {
 		l.mu.Lock()

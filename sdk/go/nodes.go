@@ -125,7 +125,7 @@ func (l *nodeList) next(previous *node, excluded ...*node) *node {
 }
 
 // failOver switches from a node that failed with err to the next, unless another call already did.
-func (l *nodeList) failOver(failed *node, err error) {
+func (l *nodeList) failOver(failed *node, err error, keepsConnections bool) {
 	switch {
 	case !isNodeDown(err):
 		l.current.CompareAndSwap(failed, l.next(failed))
@@ -135,12 +135,11 @@ func (l *nodeList) failOver(failed *node, err error) {
 		l.mu.Unlock()
 		// Even a silent node is a better choice.
 		l.current.CompareAndSwap(failed, l.next(failed, failed))
-	case errors.Is(err, ErrNotLeader) && failed.isProxy.Load():
-		// The connections work, and the proxy may be too busy to accept new ones.
+	case keepsConnections:
 	case errors.Is(err, ErrNotLeader):
 		// The only address may be a load balancer, where a new connection can reach another node.
 		failed.replaceConnections()
-	case !isConnectFailure(err):
+	default:
 		failed.dropSilentConnections()
 	}
 }
@@ -166,8 +165,7 @@ func (l *nodeList) isConfirmed(err error, rejectedBy *[]*node) bool {
 		return true
 	}
 	// Reconnect even behind a proxy, which may serve only this node.
-	rejection.node.isProxy.Store(false)
-	l.failOver(rejection.node, ErrNotLeader)
+	l.failOver(rejection.node, ErrNotLeader, false)
 	return false
 }
 
@@ -205,4 +203,10 @@ func (l *nodeList) foundSilentSince(n *node, since time.Time) bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return n.silentAt.After(since)
+}
+
+func (l *nodeList) respondedSince(n *node, since time.Time) bool {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return n.respondedAt.After(since)
 }

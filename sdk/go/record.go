@@ -103,11 +103,12 @@ type stepResponse struct {
 // sendStepBatch sends the requests of several steps or jobs, in one attempt.
 func (w *Worker) sendStepBatch(_ struct{}, requests []*stepRequest) {
 	r := request{
-		method:    http.MethodPost,
-		path:      "/v1/jobs/steps",
-		body:      map[string]any{"requests": requests},
-		resend:    idempotent,
-		noBackoff: true,
+		method:          http.MethodPost,
+		path:            "/v1/jobs/steps",
+		body:            map[string]any{"requests": requests},
+		resend:          idempotent,
+		noBackoff:       true,
+		restartsTimeout: true,
 	}
 	for _, item := range requests {
 		r.limitTo(item.lease.requestTimeout())

@@ -646,6 +646,7 @@ func (w *Worker) sendReports(_ struct{}, reports []*report) {
 		Reports []*report       `json:"reports"`
 		Claim   *wireWorkerPoll `json:"claim,omitzero"`
 	}{reports, claim})
+	r.restartsTimeout = true
 	var response struct {
 		Results []attemptEnded
 		Leases  []wireLease

@@ -16,6 +16,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, NamedTuple, Optional
+from unittest.mock import Mock, patch
 
 import httpx
 import pytest
@@ -28,6 +29,7 @@ from boomerang_sdk import (
     MaybeDone,
     Unauthorized,
     Worker,
+    _http,
     _retries,
 )
 
@@ -84,8 +86,8 @@ class Handler(BaseHTTPRequestHandler):
             status, body = reply
             kind = b"problem+json" if status >= 400 and body else b"json"
             message = (
-                b"HTTP/1.1 %d -\r\nContent-Type: application/%b\r\nContent-Length: %d\r\n\r\n%b"
-                % (status, kind, len(body), body)
+                b"HTTP/1.1 %d -\r\n%bContent-Type: application/%b\r\nContent-Length: %d\r\n\r\n%b"
+                % (status, self.server.headers, kind, len(body), body)
             )
             while self.server.is_slow and len(message) > 1_000:
                 self.wfile.write(message[:1_000])
@@ -98,6 +100,7 @@ class Handler(BaseHTTPRequestHandler):
 
 class Server(ThreadingHTTPServer):
     request_queue_size = 512
+    headers = b""
     is_slow = False
     """Whether to send at most 50 kB per second."""
 
@@ -499,10 +502,42 @@ def test_calls_share_a_working_connection_while_none_can_be_opened(
     with socket.create_connection(server.socket.getsockname()):
         for call in [harness.start(client.get_clock) for _ in range(2)]:
             call.result()
+        started = time.monotonic()
         for _ in range(40):
             for call in [harness.start(client.get_clock) for _ in range(3)]:
                 call.result()
-        assert len(client._http._state.pools[server.url].dials) < 30
+        # Beyond the limit, one more starts per second.
+        limit = 30 + time.monotonic() - started
+        assert len(client._http._state.pools[server.url].dials) < limit
+
+
+def test_hedge_uses_the_open_connections_of_an_http_proxy_that_responds(harness: Harness) -> None:
+    replies = iter([None])
+    server = harness.serve(lambda _: next(replies, NOW))
+    server.headers = b"Server: nginx\r\n"
+    client = harness.client(server.url, hedge_delay="1s")
+    held = harness.start(client.get_clock)
+    wait_until(lambda: server.requests)
+    harness.call(client.get_clock)
+    # No further connection is served.
+    server.shutdown()
+    held.result(TIMEOUT)
+
+
+def test_dials_are_limited_only_while_they_queue() -> None:
+    pool = _http._Pool(None, None)  # type: ignore[arg-type]
+    pool._executor = Mock()
+
+    def start_all() -> int:
+        return sum(pool.dial("", 0) is not None for _ in range(100))
+
+    with patch.object(_http, "monotonic", return_value=0.0) as clock:
+        assert start_all() == 100
+        clock.return_value = 0.9
+        assert start_all() == 0
+        # A load balancer may have sent them all to a silent node.
+        clock.return_value = 1.1
+        assert start_all() == 1
 
 
 def test_unsafe_call_fails_over_while_connecting(harness: Harness, certificate: Path) -> None:

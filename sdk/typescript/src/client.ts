@@ -1560,8 +1560,7 @@ export class Boomerang {
           attempt,
         });
         // A node sends neither header.
-        if (response.status === 503)
-          attempt.node.isProxy = !!(response.headers.get("Server") ?? response.headers.get("Via"));
+        attempt.node.isProxy = !!(response.headers.get("Server") ?? response.headers.get("Via"));
         if (prefersRedirect && response.status === 307) {
           // Browsers hide the location of a redirect. The node then has to forward the request.
           attempt.node = retries.follow(response.headers.get("Location") ?? "") ?? attempt.node;

@@ -117,10 +117,10 @@ export class HedgedCall<T> {
       // A call that is unsafe to repeat can leave a node only while it is connecting. The limit
       // grows, so that a slow network still connects.
       connectTimeout: retries.idempotent ? Infinity : hedging.delay * 2 ** retries.failures,
-      // A hedge to the same node avoids its pool, unless `markSilent` has emptied that since.
-      newConnection: this.#inFlight.some(
-        (other) => other.node === node && other.startedAt > node.silentAt,
-      ),
+      timeoutAfterWait: Number.isFinite(request.singleAttemptTimeout)
+        ? retries.attemptTimeout
+        : undefined,
+      newConnection: isHedge && this.#mustAvoidPool(node),
       isCancelled: false,
       isResponding: false,
       abort: undefined,
@@ -137,6 +137,16 @@ export class HedgedCall<T> {
       },
       (error: unknown) => attempt.isCancelled || this.#onError(attempt, error),
     );
+  }
+
+  /** Whether the idle connections to `node` may be as silent as one in flight. */
+  #mustAvoidPool(node: Node): boolean {
+    const inFlight = this.#inFlight;
+    const { startedAt, wait } = inFlight[0]!;
+    // A proxy that works picks a node for each request, and may be slow to accept connections.
+    if (inFlight.length === 1 && node.isProxy && node.respondedAt > startedAt + wait) return false;
+    // `markSilent` has already emptied the pool of a silent node.
+    return inFlight.some((other) => other.node === node && other.startedAt > node.silentAt);
   }
 
   /**

@@ -14,7 +14,7 @@ export interface Node {
   silentAt: number;
   /** When the node was last found to be down. */
   failedAt: number;
-  /** Whether rejections come through an HTTP proxy, which picks a node for each request. */
+  /** Whether responses come through an HTTP proxy, which picks a node for each request. */
   isProxy: boolean;
 }
 

@@ -16,6 +16,8 @@ export interface Attempt {
   timeout: number;
   /** Time until a connection must be established. `fetch` does not support this. */
   connectTimeout: number;
+  /** Replaces `timeout`, and counts from then, if it has taken long to get a connection. */
+  timeoutAfterWait?: number | undefined;
   /** Whether to bypass idle connections. `fetch` does not support this. */
   newConnection: boolean;
   /** Set by the transport. It is much cheaper than an `AbortSignal` for each request. */

@@ -6,6 +6,7 @@ import type { RequestListener, ServerResponse } from "node:http";
 import { type AddressInfo, type Socket, createServer } from "node:net";
 import { text } from "node:stream/consumers";
 import { type TestContext, test } from "node:test";
+import { setTimeout as sleep } from "node:timers/promises";
 
 import { SEND } from "../src/client.js";
 import {
@@ -247,7 +248,7 @@ test(
 
 test("an unsafe call fails over while it is connecting", LIMIT, async (t) => {
   // The TLS handshake never ends.
-  const silent = createServer((socket) => socket.resume()).listen(0, "127.0.0.1");
+  const silent = createServer((socket) => socket.resume().unref()).listen(0, "127.0.0.1");
   t.after(() => silent.close());
   await once(silent, "listening");
   const working = await fakeNode(t, (_, response) => succeed(response));
@@ -323,6 +324,65 @@ test("calls share a working connection while none can be opened", LIMIT, async (
   const startedAt = performance.now();
   for (let round = 0; round < 40; round++) await getQueues(client, 3);
   assert(lookup.mock.callCount() < 30 * Math.ceil((performance.now() - startedAt) / 3_000));
+});
+
+test("the handshakes of ended calls do not pile up", LIMIT, async (t) => {
+  const sockets: Socket[] = [];
+  const silent = createServer((socket) => sockets.push(socket.resume())).listen(0, "127.0.0.1");
+  t.after(() => {
+    silent.close();
+    for (const socket of sockets) socket.destroy();
+  });
+  await once(silent, "listening");
+  const client = connect([`https://127.0.0.1:${(silent.address() as AddressInfo).port}`]);
+  const startedAt = performance.now();
+  for (let call = 0; call < 100; call++) {
+    const abort = new AbortController();
+    // The immediate comes after the event loop has seen the TCP connection.
+    setTimeout(() => setImmediate(() => abort.abort()), 10);
+    await assert.rejects(client.getQueue("a", { signal: abort.signal }), { name: "AbortError" });
+  }
+  // Each gives up after 10 s.
+  const limit = 30 * Math.ceil((performance.now() - startedAt) / 10_000);
+  assert(sockets.length > 0 && sockets.length <= limit, `${sockets.length} connections`);
+});
+
+test("calls still connect after many attempts to connect have hung", LIMIT, async (t) => {
+  const node = await fakeNode(t, (_, response) => succeed(response));
+  const client = connect([node.url.replace("127.0.0.1", "localhost")], { hedgeDelay: false });
+  const lookup = t.mock.method(dns, "lookup", () => {});
+  const hung = getQueues(client, 10);
+  await eventually(() => lookup.mock.callCount() >= 4);
+  await sleep(600);
+  lookup.mock.restore();
+  await Promise.all([hung, client.getQueue("a")]);
+});
+
+test("a hedge uses the open connections of an HTTP proxy that responds", LIMIT, async (t) => {
+  const node = await fakeNode(t, (_, response) => {
+    response.setHeader("Server", "nginx");
+    if (node.requests > 1) succeed(response);
+  });
+  const client = connect([node.url.replace("127.0.0.1", "localhost")]);
+  const held = client.getQueue("held");
+  await eventually(() => node.requests > 0);
+  await client.getQueue("a");
+  t.mock.method(dns, "lookup", () => {});
+  await held;
+});
+
+test("a short timeout restarts after a long wait for a connection", LIMIT, async (t) => {
+  const node = await fakeNode(t, (_, response) => void setTimeout(() => succeed(response), 1_200));
+  const { lookup } = dns;
+  t.mock.method(dns, "lookup", (...args: unknown[]) =>
+    setTimeout(() => Reflect.apply(lookup, dns, args), 1_200),
+  );
+  const send = () => {
+    const client = connect([node.url.replace("127.0.0.1", "localhost")], { hedgeDelay: false });
+    return client[SEND]("GET", "/v1/queues/a", { singleAttemptTimeout: 2_000 });
+  };
+  // Without the restart, no attempt can succeed. With it, only a pause of the machine fails one.
+  await send().catch(send).catch(send);
 });
 
 const leaseOn = (id: string) => ({

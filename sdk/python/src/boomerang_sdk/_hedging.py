@@ -142,6 +142,10 @@ class Race:
             exchange = self._create(self._last_url)
             # If connecting is what takes long, any connection will do.
             exchange.needs_new_connection &= newest.is_sent
+            # A proxy that works picks a node for each request, and may be slow to accept another.
+            due_at = newest.started_at + newest.wait
+            if self._in_flight == [newest] and self._nodes.is_working_proxy(due_at):
+                exchange.needs_new_connection = False
             log.debug("%s: no response yet; also trying %s", newest.url, exchange.url)
             self._start(exchange)
 

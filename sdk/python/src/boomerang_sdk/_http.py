@@ -35,8 +35,16 @@ Traffic = Literal["calls", "heartbeats", "polls"]
 """Each kind has its own connection limit, so none can delay another. `polls` has no limit."""
 
 _CONNECTIONS_MAX = 100
-# Beyond this many dials that no request waits for, a request takes over one of them.
+# The limit of dials that no request waits for.
 _SPARE_DIALS_MAX = 16
+# While dials take this long, only `_SLOW_DIALS_MAX` run at once.
+_SLOW_DIAL_SECONDS = 0.5
+_SLOW_DIALS_MAX = 4
+# Another starts this often, because a load balancer may have sent them all to a silent node.
+_SLOW_DIAL_INTERVAL = 1.0
+_DIAL_RECHECK_INTERVAL = 0.1
+# How long a dial may take, even if its request has less time.
+_DIAL_SECONDS_MIN = 10.0
 # Well below the 10 s after which a node closes an idle connection, so that a request does not race
 # with the close.
 _IDLE_SECONDS_MAX = 5.0
@@ -164,6 +172,7 @@ class _Dial:
         self.connection: Connection | None = None
         self.error: Exception | None = None
         self.is_wanted = True
+        self.started_at = monotonic()
         self.interruptible = Interruptible()
 
 
@@ -172,7 +181,8 @@ class _Pool:
 
     A busy proxy can take seconds to accept a connection, while it serves those that it has. So once
     connecting is slow, a request takes whichever is ready first: its new connection, or one that
-    becomes idle. The other one stays in the pool.
+    becomes idle. The other one stays in the pool. Few dials start meanwhile, or the proxy would
+    never catch up with those of the retries.
     """
 
     def __init__(self, route: Route, ssl_context: ssl.SSLContext | None) -> None:
@@ -188,19 +198,33 @@ class _Pool:
         self._idle: deque[Connection] = deque()
         self._closed = False
         self.dials: list[_Dial] = []
+        # The dials that have started, oldest first. It omits those that a later one has overtaken,
+        # because they are not waiting in the server's queue.
+        self._queued: list[_Dial] = []
+        # Whether the dial that ended last was slow. Otherwise, all waiting requests would dial as
+        # soon as the server has accepted a few.
+        self.was_slow = False
         self.changed = Monitor()
         self._executor = Executor()
 
-    def dial(self, url: str, deadline: float) -> _Dial:
+    def dial(self, url: str, deadline: float) -> _Dial | None:
+        """Returns `None` if no further dial may start yet."""
         with self.changed.lock:
-            spare = [dial for dial in self.dials if not dial.is_wanted]
-            if len(spare) >= _SPARE_DIALS_MAX:
-                spare[-1].is_wanted = True
-                return spare[-1]
+            if self._is_limited():
+                return None
             dial = _Dial()
+            deadline = max(deadline, dial.started_at + _DIAL_SECONDS_MIN)
             self._executor.start(self._run_dial, dial, url, deadline)
             self.dials.append(dial)
+            self._queued.append(dial)
             return dial
+
+    def _is_limited(self) -> bool:
+        now, queued = monotonic(), self._queued
+        if len(queued) < _SLOW_DIALS_MAX or now > queued[-1].started_at + _SLOW_DIAL_INTERVAL:
+            return False
+        is_slow = self.was_slow or now > queued[0].started_at + _SLOW_DIAL_SECONDS
+        return is_slow or sum(not dial.is_wanted for dial in queued) >= _SPARE_DIALS_MAX
 
     def _run_dial(self, dial: _Dial, url: str, deadline: float) -> None:
         connection = Connection(url)
@@ -214,6 +238,10 @@ class _Pool:
         finally:
             with self.changed:
                 self.dials.remove(dial)
+                if dial in self._queued:
+                    self.was_slow = monotonic() > dial.started_at + _SLOW_DIAL_SECONDS
+                    index = self._queued.index(dial)
+                    del self._queued[0 if is_open else index : index + 1]
                 if not is_open:
                     connection.socket.close()
                 elif dial.is_wanted:
@@ -329,7 +357,7 @@ class Exchange:
             self._connection = None
         if self._is_cancelled or self._take_connection():
             return
-        if is_overdue or self._pool.dials:
+        if is_overdue or self._pool.dials or self._pool.was_slow:
             self._await_connection(deadline)
         else:
             self._connection = Connection(self.url)
@@ -344,12 +372,16 @@ class Exchange:
         return self._connection is not None
 
     def _await_connection(self, deadline: float) -> None:
-        dial = self._dial = self._dial or self._pool.dial(self.url, self.deadline)
-        self._pool.changed.until(
-            lambda: self._is_cancelled or self._take_connection() or dial.error, deadline
-        )
+        def is_over() -> object:
+            return self._is_cancelled or self._take_connection() or (dial and dial.error)
+
+        while True:
+            dial = self._dial = self._dial or self._pool.dial(self.url, self.deadline)
+            until = deadline if dial else min(deadline, monotonic() + _DIAL_RECHECK_INTERVAL)
+            if self._pool.changed.until(is_over, until) or until == deadline:
+                break
         if self._connection is None and not self._is_cancelled:
-            if dial.error:
+            if dial and dial.error:
                 raise dial.error
             raise _unreachable(self.url, "connecting timed out") from TimeoutError()
 

@@ -168,6 +168,10 @@ class Nodes:
         if earns_tokens:
             self._tokens += _TOKENS_PER_CALL
 
+    def is_working_proxy(self, since: float) -> bool:
+        """Whether the current address is an HTTP proxy that has responded since then."""
+        return self.is_proxy and self._responded_at[self.url] > since
+
     def record_overtaken(self, url: str, since: float, *, was_sent: bool) -> bool:
         """Notes that a hedge has won against `url`. Returns true if that node is newly silent.
 

@@ -4,6 +4,8 @@
 // Each request in flight has its own connection, so a long poll never delays a heartbeat.
 // A request that finds none idle takes whichever is ready first: its new one, or one that becomes
 // idle. A busy proxy can take seconds to accept a connection, while it serves those that it has.
+// If each retry started another handshake, it would never catch up. So a handshake outlives its
+// request, and its connection serves a later one. While connecting is slow, few attempts start.
 import { Buffer } from "node:buffer";
 import * as http from "node:http";
 import * as https from "node:https";
@@ -25,8 +27,15 @@ import { ResponseParser } from "./response.js";
  * is after 10 s for a node, and after 5 s for some proxies.
  */
 const IDLE_TIMEOUT_MS = 4_000;
-/** Beyond this many spare connections, a request takes over one instead of opening another. */
+/** How long a TLS handshake may take if no request waits for it. */
+const HANDSHAKE_TIMEOUT_MS = 10_000;
+/** How many more connections may be connecting than requests are waiting for one. */
 const SPARE_MAX = 16;
+/** While connecting takes this long, only `SLOW_OPENS_MAX` connections are opened at once. */
+const SLOW_OPEN_MS = 500;
+const SLOW_OPENS_MAX = 4;
+/** Another starts this often, because a load balancer may have sent them all to a silent node. */
+const SLOW_OPEN_INTERVAL_MS = 1_000;
 /** All connections read into this buffer, and process its contents before the next read. */
 const READ_BUFFER = Buffer.allocUnsafeSlow(64 << 10);
 
@@ -123,8 +132,19 @@ class Pool {
   readonly idle: Connection[] = [];
   /** Those that are still connecting, and whose request may use another. Oldest first. */
   readonly waiting = new Set<Connection>();
-  /** Those that are still connecting, and whose request has moved to another. */
-  readonly spare = new Set<Connection>();
+  /** Those that may not start to connect yet. Oldest first. */
+  readonly #deferred = new Set<Connection>();
+  /**
+   * Those that have started to connect, oldest first. It omits those that a later one has
+   * overtaken, because they are not waiting in the server's queue.
+   */
+  readonly #queued: Connection[] = [];
+  /**
+   * Whether the one that settled last was slow. Otherwise, all deferred ones would start as soon as
+   * the server has accepted a few.
+   */
+  #wasSlow = false;
+  readonly #alarm = new Alarm(() => this.#openDeferred());
 
   constructor(
     readonly url: URL,
@@ -139,7 +159,43 @@ class Pool {
       // The idle timer is late if the process was suspended or the event loop was blocked.
       if (now < connection.deadline) return connection;
     }
-    return this.spare.size < SPARE_MAX ? new Connection(this) : [...this.spare].at(-1)!;
+    return new Connection(this);
+  }
+
+  /** Opens a connection as soon as the limit allows. */
+  open(connection: Connection): void {
+    this.#deferred.add(connection);
+    this.#openDeferred();
+  }
+
+  /** Call this when a connection is no longer connecting. */
+  settle(connection: Connection, isOpen: boolean): void {
+    const index = this.#queued.indexOf(connection);
+    if (index >= 0) {
+      this.#wasSlow = performance.now() > connection.openedAt + SLOW_OPEN_MS;
+      if (isOpen) this.#queued.splice(0, index + 1);
+      else this.#queued.splice(index, 1);
+    }
+    this.#deferred.delete(connection);
+    this.#openDeferred();
+  }
+
+  #openDeferred(): void {
+    const queued = this.#queued;
+    for (const connection of this.#deferred) {
+      const now = performance.now();
+      const isSlow =
+        queued.length >= SLOW_OPENS_MAX &&
+        (this.#wasSlow || now > queued[0]!.openedAt + SLOW_OPEN_MS);
+      if (isSlow || queued.length >= this.waiting.size + SPARE_MAX) {
+        const dueAt = queued.at(-1)!.openedAt + SLOW_OPEN_INTERVAL_MS;
+        if (now < dueAt) return this.#alarm.setBy(dueAt);
+      }
+      this.#deferred.delete(connection);
+      queued.push(connection);
+      connection.open(now);
+    }
+    this.#alarm.clear();
   }
 }
 
@@ -149,6 +205,8 @@ interface Exchange {
   message: string;
   /** A `performance.now()` value. */
   deadline: number;
+  /** Set if the request needs a connection: when it has waited long for that. */
+  slowAt?: number;
   /** Whether the request has been written to any connection. */
   maybeSent: boolean;
   resolve: (response: HttpResponse) => void;
@@ -159,8 +217,11 @@ interface Exchange {
 class Connection {
   /** When the current request times out, or else when the idle connection is closed. */
   deadline = Infinity;
+  /** When it started to connect. */
+  openedAt = Infinity;
   readonly #pool: Pool;
-  readonly #socket: net.Socket;
+  /** Unset until the pool lets it connect. */
+  #socket: net.Socket | undefined;
   readonly #alarm = new Alarm(() => this.#checkDeadline(), { keepsAlive: false });
   #state: "connecting" | "new" | "reused" = "connecting";
   #exchange: Exchange | undefined;
@@ -168,6 +229,11 @@ class Connection {
   #response: ResponseParser | undefined;
 
   constructor(pool: Pool) {
+    this.#pool = pool;
+  }
+
+  open(now: number): void {
+    const pool = this.#pool;
     const isSecure = pool.url.protocol === "https:";
     const host = pool.url.hostname.replace(/^\[|\]$/g, "");
     const onread = {
@@ -183,24 +249,27 @@ class Connection {
       autoSelectFamily: true,
       onread,
     };
-    this.#pool = pool;
-    this.#socket = isSecure
+    const socket = isSecure
       ? tls.connect({
           ...options,
           servername: net.isIP(host) ? undefined : host,
           secureContext: pool.secureContext,
         })
       : net.connect(options);
-    this.#socket.once(isSecure ? "secureConnect" : "connect", () => {
-      this.#socket.setNoDelay();
+    this.#socket = socket;
+    this.openedAt = now;
+    socket.once(isSecure ? "secureConnect" : "connect", () => {
+      socket.setNoDelay();
       this.#state = "new";
       pool.waiting.delete(this);
-      pool.spare.delete(this);
+      pool.settle(this, true);
       if (this.#exchange) this.#write();
       else this.#release();
     });
-    this.#socket.on("error", (error) => this.#disconnected(error));
-    this.#socket.on("end", () => {
+    // A spare gets more time for its handshake.
+    if (isSecure) socket.once("connect", () => this.#exchange ?? this.#becomeSpare());
+    socket.on("error", (error) => this.#disconnected(error));
+    socket.on("end", () => {
       if (this.#response?.end()) this.#complete(this.#response);
       else this.#disconnected(new Error("the server closed the connection"));
     });
@@ -208,28 +277,37 @@ class Connection {
 
   send(exchange: Exchange): void {
     this.#exchange = exchange;
-    this.#socket.ref();
+    this.#socket?.ref();
     exchange.request.attempt.abort = this.#abort;
     if (this.#state !== "connecting") return this.#write();
     const { connectTimeout, newConnection } = exchange.request.attempt;
-    this.#pool.spare.delete(this);
     if (!newConnection) this.#pool.waiting.add(this);
+    exchange.slowAt ??= performance.now() + exchange.request.attempt.timeout / 3;
     this.#setDeadline(Math.min(exchange.deadline, performance.now() + connectTimeout));
+    this.#pool.open(this);
   }
 
   close(): void {
-    this.#socket.destroy();
+    this.#socket?.destroy();
     this.#alarm.clear();
-    this.#pool.spare.delete(this);
+    if (this.#state === "connecting") this.#pool.settle(this, false);
     const index = this.#pool.idle.indexOf(this);
     if (index >= 0) this.#pool.idle.splice(index, 1);
   }
 
   #write(): void {
-    if (!this.#exchange) return;
-    this.#setDeadline(this.#exchange.deadline);
-    this.#exchange.maybeSent = true;
-    this.#socket.write(this.#exchange.message);
+    const exchange = this.#exchange;
+    if (!exchange) return;
+    // A timeout closes the connection. While connections are scarce, each would otherwise go to the
+    // request that has the least time left, and be lost.
+    const { timeoutAfterWait } = exchange.request.attempt;
+    if (timeoutAfterWait && exchange.slowAt && performance.now() > exchange.slowAt) {
+      exchange.deadline = performance.now() + timeoutAfterWait;
+      exchange.slowAt = Infinity;
+    }
+    this.#setDeadline(exchange.deadline);
+    exchange.maybeSent = true;
+    this.#socket!.write(exchange.message);
   }
 
   #read(data: Buffer): void {
@@ -249,13 +327,13 @@ class Connection {
   #complete(response: ResponseParser): void {
     this.#takeExchange()?.resolve(response);
     // A server can reject a request before it has read all of it.
-    if (!response.keepAlive || this.#socket.writableLength) return this.close();
+    if (!response.keepAlive || this.#socket!.writableLength) return this.close();
     this.#release();
   }
 
   #release(): void {
     this.#state = "reused";
-    this.#socket.unref();
+    this.#socket!.unref();
     this.#setDeadline(performance.now() + IDLE_TIMEOUT_MS);
     this.#pool.idle.push(this);
     // First let the caller see the response. It may cancel a waiting request, or leave this node.
@@ -270,9 +348,16 @@ class Connection {
     this.#pool.idle.splice(index, 1);
     this.send(connecting.#takeExchange()!);
     // It continues, or the pool would never grow if a handshake takes longer than a request.
-    this.#pool.spare.add(connecting);
-    connecting.#socket.unref();
-    connecting.#setDeadline(performance.now() + IDLE_TIMEOUT_MS);
+    connecting.#becomeSpare();
+  }
+
+  /** Continues to connect without a request. */
+  #becomeSpare(): void {
+    if (!this.#socket) return this.close();
+    this.#socket.unref();
+    // An unfinished TCP connection keeps the process alive.
+    const timeout = this.#socket.connecting ? IDLE_TIMEOUT_MS : HANDSHAKE_TIMEOUT_MS;
+    this.#setDeadline(this.openedAt + timeout);
   }
 
   #disconnected(error: Error): void {
@@ -284,7 +369,7 @@ class Connection {
     new Connection(this.#pool).send(this.#takeExchange()!);
   }
 
-  readonly #abort = (): void => this.#fail(new Error("request aborted"));
+  readonly #abort = (): void => this.#giveUp(new Error("request aborted"));
 
   #setDeadline(deadline: number): void {
     this.deadline = deadline;
@@ -294,14 +379,26 @@ class Connection {
   #checkDeadline(): void {
     if (performance.now() < this.deadline) this.#alarm.setBy(this.deadline);
     else
-      this.#fail(
+      this.#giveUp(
         new Error(this.#state === "connecting" ? "connection timed out" : "request timed out"),
       );
   }
 
-  /** Closes the connection, and rejects the request in flight, if any. */
-  #fail(error: NodeJS.ErrnoException): void {
+  #giveUp(error: Error): void {
+    // An unfinished TCP connection costs the server nothing, and would keep the process alive.
+    const isInHandshake = this.#state === "connecting" && this.#socket?.connecting === false;
+    if (!this.#exchange || !isInHandshake) return this.#fail(error);
+    this.#reject(error);
+    this.#becomeSpare();
+  }
+
+  #fail(error: Error): void {
     this.close();
+    this.#reject(error);
+  }
+
+  /** Rejects the request in flight, if any. */
+  #reject(error: NodeJS.ErrnoException): void {
     const exchange = this.#takeExchange();
     exchange?.reject(
       networkError(
