@@ -13,7 +13,7 @@ http = TestClient(api)
 
 
 def wait_until(description: str, condition: Callable[[], bool]) -> None:
-    deadline = time.monotonic() + 30
+    deadline = time.monotonic() + 90
     while not condition():
         assert time.monotonic() < deadline, f"timed out waiting until {description}"
         time.sleep(0.05)

@@ -15,7 +15,7 @@ use boomerang_client::api::{self, NewTask};
 use boomerang_client::{Client, Credentials, Options};
 use boomerang_receiver::Receiver;
 
-/// Limits the wait for a response, and for each remaining delivery.
+/// Limits the wait for a connection, for a response, and for each remaining delivery.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 #[tokio::main]
@@ -26,6 +26,8 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let mut options = Options::new(addresses.clone(), credentials);
     // The client retries for this long, so the timeout must be longer than an election.
     options.request_timeout = TIMEOUT;
+    // The first login hashes the password, which is slow in a debug build on a busy machine.
+    options.connect_timeout = TIMEOUT;
     let client = Client::connect(options).await?;
 
     let (receiver, mut deliveries) = Receiver::channel("127.0.0.1:0", 1_000).await?;
