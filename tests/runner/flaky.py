@@ -35,6 +35,12 @@ def failed_tests(output):
     return sorted({name for pattern in FAILED_TEST for name in pattern.findall(output)})
 
 
+def until_failed_command(output):
+    """Removes the output that follows the first failed command of `concurrently`."""
+    ends = (match.end() for match in COMMAND_END.finditer(output) if match[1] == "FAILED")
+    return output[: next(ends, len(output))]
+
+
 def may_rerun(suite, output):
     """False if anything failed without naming a test, as a compiler or a killed command does."""
     parts = COMMAND_END.split(output)

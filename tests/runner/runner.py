@@ -42,6 +42,9 @@ NOTE = re.compile(r"(\btiming: .+ \(goal .+\) (?:met|missed)|^ *(?:BROKEN|LATE|U
 PANIC = re.compile(r"^ *(thread '.+ panicked at .+)\n *(.*)", re.M)
 FAILURES_MAX = 10
 LAST_LINES = 25
+# A failed suite's summary mentions stolen CPU time from this share, and this duration, on.
+STOLEN_SHARE_MIN = 0.05
+STOLEN_SECONDS_MIN = 10
 TARGET = Path(os.environ.get("CARGO_TARGET_DIR", "target"))
 LOGS = TARGET / "suites"
 # One line of JSON for each suite that a tier has run.
@@ -126,6 +129,15 @@ def is_affected(suite, changes):
     return any(path.startswith((*suite.paths, *SHARED_INPUTS)) for path in changes)
 
 
+def stolen_seconds():
+    """How long each core has waited for the hypervisor, on average. Zero without Linux."""
+    try:
+        ticks = int(Path("/proc/stat").read_text().split()[8])
+    except OSError:
+        return 0
+    return ticks / os.sysconf("SC_CLK_TCK") / os.cpu_count()
+
+
 class Step:
     """A running suite. If it shares the terminal with others, its output appears when it ends."""
 
@@ -133,6 +145,7 @@ class Step:
         print(f"== started {suite.name}: {suite.command}")
         self.suite = suite
         self.started = time.monotonic()
+        self.stolen_before = stolen_seconds()
         self.commit = commit
         # A later run must not overwrite the evidence of a failure.
         paths = (LOGS / f"{suite.name}-{number}.log" for number in itertools.count(1))
@@ -191,7 +204,11 @@ class Step:
             suite.notes += [f"failed: {name}" for name in flaky.failed_tests(output)[:FAILURES_MAX]]
             suite.notes += [f"{place} {text:.500}" for place, text in PANIC.findall(output)[:FAILURES_MAX]]
             # Often only the summary of a CI run is kept, so it must say what went wrong.
-            suite.notes = suite.notes or [f"| {line:.300}" for line in output.splitlines()[-LAST_LINES:]]
+            lines = flaky.until_failed_command(output).splitlines()[-LAST_LINES:]
+            suite.notes = suite.notes or [f"| {line:.300}" for line in lines]
+            stolen = stolen_seconds() - self.stolen_before
+            if stolen >= STOLEN_SECONDS_MIN and (share := stolen / suite.seconds) >= STOLEN_SHARE_MIN:
+                suite.notes.append(f"the hypervisor withheld {share:.0%} of the CPU time")
         suite.notes += self.printed_notes()
         self.record()
         print(f"== {suite.name}: {suite.result} after {suite.seconds:.0f} s")

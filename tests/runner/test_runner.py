@@ -48,6 +48,10 @@ class RunnerTest(unittest.TestCase):
         self.write_table("a | ci | alone | echo \"thread 't' panicked at a.rs:1:\"; echo timed out; false")
         self.assertEqual(self.check("--tier ci")[1][1], "thread 't' panicked at a.rs:1: timed out")
 
+    def test_summary_repeats_the_output_of_the_command_that_failed(self):
+        self.write_table("a | ci | alone | echo why; echo -- FAILED in 1 s: x; seq 100; false")
+        self.assertEqual(self.check("--tier ci")[1][1:3], ["| why", "| -- FAILED in: x"])
+
     def test_failed_build_stops_the_tier(self):
         self.write_table("a | ci | build | false", "b | ci | alone | true")
         self.assertEqual(self.check("--tier ci")[1][1], "b not run the build failed")
