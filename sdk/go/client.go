@@ -60,10 +60,11 @@ type Config struct {
 	Namespace string
 	// Time limit for a call, including its retries. A context can only shorten it. Default: 30s.
 	Timeout time.Duration
-	// Time limit for one HTTP request. Default: 10s.
+	// Time limit for one HTTP request. For a worker's reports, it restarts after a long wait for a
+	// connection. Default: 10s.
 	AttemptTimeout time.Duration
 	// How long a call that is safe to repeat waits for a response before it is also sent to the
-	// next node, or on a new connection if there is only one address. A long poll's wait is added.
+	// next node, or on another connection if there is one address. A long poll's wait is added.
 	// Other calls move on only if they are still connecting. A negative value turns this off.
 	// Default: 400ms.
 	HedgeDelay time.Duration
@@ -361,6 +362,8 @@ func readResponse(response *http.Response) ([]byte, error) {
 type connectOptions struct {
 	isNew   bool          // Bypass the pooled connections.
 	timeout time.Duration // Applies only if it is positive.
+	// If set, it is true while the request waits for a connection.
+	needsConnection *atomic.Bool
 	// If set, it is called when the request has got a connection.
 	onConnect func(waited time.Duration)
 }
@@ -403,7 +406,11 @@ func (n *node) roundTrip(
 	body []byte,
 ) (*http.Response, error) {
 	// A custom transport may report neither event, which leaves the outcome unknown.
-	var dialed, connected, needsConnection atomic.Bool
+	var dialed, connected atomic.Bool
+	needsConnection := options.needsConnection
+	if needsConnection == nil {
+		needsConnection = new(atomic.Bool)
+	}
 	started := time.Now()
 	ctx = httptrace.WithClientTrace(ctx, &httptrace.ClientTrace{
 		GetConn: func(string) {
@@ -418,7 +425,7 @@ func (n *node) roundTrip(
 		},
 	})
 	defer needsConnection.Store(false)
-	ctx = context.WithValue(ctx, needsConnectionKey{}, &needsConnection)
+	ctx = context.WithValue(ctx, needsConnectionKey{}, needsConnection)
 	if options.timeout > 0 {
 		var cancel context.CancelCauseFunc
 		ctx, cancel = context.WithCancelCause(ctx)

@@ -13,7 +13,7 @@ import (
 )
 
 const (
-	// While dials take this long, only slowDialsMax run at once. A distant node needs less.
+	// While dials take this long, only slowDialsMax run at once.
 	slowDial     = 500 * time.Millisecond
 	slowDialsMax = 4
 	// Another starts this often, because a load balancer may have sent them all to a silent node.

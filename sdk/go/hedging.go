@@ -384,6 +384,7 @@ func (h *hedgedCall) payForHedge(overdue *attempt) bool {
 func (h *hedgedCall) addAttempt(n *node) *attempt {
 	a := &attempt{started: time.Now(), target: h.target, header: h.header, wait: h.wait}
 	a.node.Store(n)
+	a.options.needsConnection = new(atomic.Bool)
 	isHedge := len(h.inFlight) > 0
 	if isHedge {
 		a.target = h.hedgeTarget
@@ -411,7 +412,7 @@ func (h *hedgedCall) addAttempt(n *node) *attempt {
 		// A timeout closes the connection. While connections are scarce, each would otherwise go
 		// to the request that has the least time left, and be lost.
 		a.options.onConnect = func(waited time.Duration) {
-			if waited > timeout/3 {
+			if waited > h.attemptTimeout/3 {
 				a.timeout.Reset(h.attemptTimeout)
 			}
 		}
@@ -436,7 +437,8 @@ func (h *hedgedCall) mustAvoidPool(n *node) bool {
 	}
 	return slices.ContainsFunc(h.inFlight, func(other *attempt) bool {
 		// markSilent has already emptied the pool of a silent node.
-		return other.node.Load() == n && !nodes.foundSilentSince(n, other.started)
+		return other.node.Load() == n && !other.options.needsConnection.Load() &&
+			!nodes.foundSilentSince(n, other.started)
 	})
 }
 

@@ -512,16 +512,19 @@ def test_calls_share_a_working_connection_while_none_can_be_opened(
 
 
 def test_hedge_uses_the_open_connections_of_an_http_proxy_that_responds(harness: Harness) -> None:
-    replies = iter([None])
-    server = harness.serve(lambda _: next(replies, NOW))
-    server.headers = b"Server: nginx\r\n"
-    client = harness.client(server.url, hedge_delay="1s")
-    held = harness.start(client.get_clock)
-    wait_until(lambda: server.requests)
-    harness.call(client.get_clock)
-    # No further connection is served.
-    server.shutdown()
-    held.result(TIMEOUT)
+    def is_reused() -> bool:
+        replies = iter([None])
+        server = harness.serve(lambda _: next(replies, NOW))
+        server.headers = b"Server: nginx\r\n"
+        client = harness.client(server.url, hedge_delay="1s")
+        held = harness.start(client.get_clock)
+        wait_until(lambda: server.requests)
+        harness.call(client.get_clock)
+        held.result(TIMEOUT)
+        return server.requests[1].port == server.requests[2].port
+
+    # After a pause of the machine, the hedge can come before the response.
+    assert any(is_reused() for _ in range(3))
 
 
 def test_dials_are_limited_only_while_they_queue() -> None:

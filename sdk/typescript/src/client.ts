@@ -154,11 +154,14 @@ export interface BoomerangOptions {
   namespace?: string;
   /** Timeout for a whole call, including retries. Default: 30 s. */
   timeout?: Duration;
-  /** Timeout for one HTTP request. Default: 10 s. */
+  /**
+   * Timeout for one HTTP request. For a worker's reports, it restarts after a long wait for a
+   * connection. Default: 10 s.
+   */
   attemptTimeout?: Duration;
   /**
    * How long a call that is safe to repeat waits for a response before it is also sent to the next
-   * node, or on a new connection if there is only one address. A long poll's wait is added.
+   * node, or on another connection if there is only one address. A long poll's wait is added.
    * Other calls move on only if they are still connecting. `false` turns this off. Default: 400 ms.
    */
   hedgeDelay?: Duration | false;

@@ -69,7 +69,8 @@ export interface RequestOptions {
   retries?: RetryState;
   /**
    * Caps the call at this many milliseconds, and at `attemptTimeout`. The call hedges and fails
-   * over, but fails instead of backing off. For callers that have their own retry loop.
+   * over, but fails instead of backing off. For callers that have their own retry loop. A finite
+   * cap restarts for an attempt that has waited for a connection for a third of it.
    */
   singleAttemptTimeout?: number;
   claim?: Claim;

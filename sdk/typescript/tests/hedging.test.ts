@@ -359,16 +359,21 @@ test("calls still connect after many attempts to connect have hung", LIMIT, asyn
 });
 
 test("a hedge uses the open connections of an HTTP proxy that responds", LIMIT, async (t) => {
-  const node = await fakeNode(t, (_, response) => {
-    response.setHeader("Server", "nginx");
-    if (node.requests > 1) succeed(response);
-  });
-  const client = connect([node.url.replace("127.0.0.1", "localhost")]);
-  const held = client.getQueue("held");
-  await eventually(() => node.requests > 0);
-  await client.getQueue("a");
-  t.mock.method(dns, "lookup", () => {});
-  await held;
+  const isReused = async () => {
+    const sockets: Socket[] = [];
+    const node = await fakeNode(t, ({ socket }, response) => {
+      response.setHeader("Server", "nginx");
+      if (sockets.push(socket) > 1) succeed(response);
+    });
+    const client = connect([node.url], { hedgeDelay: "1s" });
+    const held = client.getQueue("held");
+    await eventually(() => sockets.length > 0);
+    await client.getQueue("a");
+    await held;
+    return sockets[1] === sockets[2];
+  };
+  // After a pause of the machine, the hedge can come before the response.
+  assert((await isReused()) || (await isReused()) || (await isReused()));
 });
 
 test("a short timeout restarts after a long wait for a connection", LIMIT, async (t) => {

@@ -361,7 +361,11 @@ class Exchange:
             self._await_connection(deadline)
         else:
             self._connection = Connection(self.url)
-            self._connection.open(self._pool.route, self._pool.ssl_context, deadline)
+            slow_at = monotonic() + _SLOW_DIAL_SECONDS
+            try:
+                self._connection.open(self._pool.route, self._pool.ssl_context, deadline)
+            finally:
+                self._pool.was_slow = monotonic() > slow_at
 
     def _take_connection(self) -> bool:
         if self._dial and self._dial.connection:

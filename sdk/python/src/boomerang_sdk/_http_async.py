@@ -362,7 +362,11 @@ class AsyncExchange:
             await self._await_connection(deadline)
         else:
             self._connection = AsyncConnection(self.url)
-            await self._connection.open(self._pool.route, self._pool.ssl_context, deadline)
+            slow_at = monotonic() + _SLOW_DIAL_SECONDS
+            try:
+                await self._connection.open(self._pool.route, self._pool.ssl_context, deadline)
+            finally:
+                self._pool.was_slow = monotonic() > slow_at
 
     def _take_connection(self) -> bool:
         if self._dial and self._dial.connection:

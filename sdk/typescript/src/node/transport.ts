@@ -280,9 +280,9 @@ class Connection {
     this.#socket?.ref();
     exchange.request.attempt.abort = this.#abort;
     if (this.#state !== "connecting") return this.#write();
-    const { connectTimeout, newConnection } = exchange.request.attempt;
+    const { connectTimeout, newConnection, timeoutAfterWait } = exchange.request.attempt;
     if (!newConnection) this.#pool.waiting.add(this);
-    exchange.slowAt ??= performance.now() + exchange.request.attempt.timeout / 3;
+    if (timeoutAfterWait) exchange.slowAt ??= performance.now() + timeoutAfterWait / 3;
     this.#setDeadline(Math.min(exchange.deadline, performance.now() + connectTimeout));
     this.#pool.open(this);
   }
