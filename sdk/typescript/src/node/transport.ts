@@ -5,7 +5,8 @@
 // A request that finds none idle takes whichever is ready first: its new one, or one that becomes
 // idle. A busy proxy can take seconds to accept a connection, while it serves those that it has.
 // If each retry started another handshake, it would never catch up. So a handshake outlives its
-// request, and its connection serves a later one. While connecting is slow, few attempts start.
+// request as a "spare", and its connection serves a later one. While connecting is slow, few new
+// connections start.
 import { Buffer } from "node:buffer";
 import * as http from "node:http";
 import * as https from "node:https";
@@ -205,7 +206,7 @@ interface Exchange {
   message: string;
   /** A `performance.now()` value. */
   deadline: number;
-  /** Set if the request needs a connection: when it has waited long for that. */
+  /** If the request gets its connection after this time, its timeout restarts. */
   slowAt?: number;
   /** Whether the request has been written to any connection. */
   maybeSent: boolean;
@@ -384,6 +385,7 @@ class Connection {
       );
   }
 
+  /** Ends an aborted or overdue request. A handshake in progress continues as a spare. */
   #giveUp(error: Error): void {
     // An unfinished TCP connection costs the server nothing, and would keep the process alive.
     const isInHandshake = this.#state === "connecting" && this.#socket?.connecting === false;
