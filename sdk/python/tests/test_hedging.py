@@ -511,6 +511,37 @@ def test_calls_share_a_working_connection_while_none_can_be_opened(
         assert len(client._http._state.pools[server.url].dials) < limit
 
 
+def test_heartbeats_get_every_second_free_connection(harness: Harness) -> None:
+    may_respond = threading.Event()
+
+    def reply(request: Request) -> Reply:
+        if request.path == "/held":
+            may_respond.wait(2 * TIMEOUT)
+        return NOW
+
+    def start(path: str, traffic: str = "calls") -> Any:
+        return harness.start(client._request, "POST", path, b"{}", traffic=traffic)
+
+    server = harness.serve(reply)
+    client = harness.client(server.url, hedge_delay="1m")
+    calls = [start("/held")]
+    wait_until(lambda: server.requests)
+    pool = client._http._state.pools[server.url]
+    # No further connection opens, so all requests take turns on this one.
+    pool.was_slow = True
+    pool._executor = Mock()
+    pool._is_limited = lambda: False
+    for traffic in ["calls"] * 20 + ["heartbeats"] * 5:
+        calls.append(start(f"/{traffic}", traffic))
+        wait_until(lambda: len(pool.dials) == len(calls) - 1)
+    may_respond.set()
+    for call in calls:
+        call.result(TIMEOUT)
+    paths = [request.path for request in server.requests]
+    assert paths[1] == "/heartbeats"
+    assert paths[1:10].count("/heartbeats") == 5
+
+
 def test_hedge_uses_the_open_connections_of_an_http_proxy_that_responds(harness: Harness) -> None:
     def is_reused() -> bool:
         replies = iter([None])

@@ -183,7 +183,8 @@ class _Pool:
     A busy proxy can take seconds to accept a connection, while it serves those that it has. So once
     connecting is slow, a request takes whichever is ready first: its new connection, or one that
     becomes idle. The other one stays in the pool. Few dials start meanwhile, or the proxy would
-    never catch up with those of the retries.
+    never catch up with those of the retries. A lost lease costs more than a late call, so waiting
+    heartbeats get at least every second idle connection.
     """
 
     def __init__(self, route: Route, ssl_context: ssl.SSLContext | None) -> None:
@@ -205,6 +206,8 @@ class _Pool:
         # Whether the dial that ended last was slow. Otherwise, all waiting requests would dial as
         # soon as the server has accepted a few.
         self.was_slow = False
+        self.waiting_heartbeats: set[AsyncExchange] = set()
+        self.was_taken_by_heartbeat = False
         self.changed = AsyncMonitor()
         self._executor = AsyncExecutor()
 
@@ -271,7 +274,7 @@ class _Pool:
     def put(self, connection: AsyncConnection) -> None:
         connection.idle_since = monotonic()
         self._idle.append(connection)
-        if self.dials:
+        if self.dials or self.waiting_heartbeats:
             self.changed.wake()
         if self._closed:
             self.close()
@@ -312,6 +315,7 @@ class AsyncExchange:
         self.request = request
         self._attempts = attempts
         self._limit = pool.limits.get((traffic, is_hedge))
+        self._is_heartbeat = traffic == "heartbeats"
         self.needs_new_connection = is_hedge and len(attempts.nodes) == 1
         self._has_permit = False
         self._connection: AsyncConnection | None = None
@@ -372,19 +376,37 @@ class AsyncExchange:
         if self._dial and self._dial.connection:
             self._connection = self._dial.connection
             self._dial = None
-        elif not self.needs_new_connection:
+        elif not self.needs_new_connection and not self._yields_to_heartbeat():
             self._connection = self._pool.take(self._attempts.nodes.reconnect_at[self.url])
+            if self._connection:
+                self._pool.was_taken_by_heartbeat = self._is_heartbeat
         return self._connection is not None
+
+    def _yields_to_heartbeat(self) -> bool:
+        waiting = self._pool.waiting_heartbeats
+        if self._is_heartbeat or not waiting or self._pool.was_taken_by_heartbeat:
+            return False
+        with self._pool.changed.lock:
+            return any(not heartbeat.needs_new_connection for heartbeat in waiting)
 
     async def _await_connection(self, deadline: float) -> None:
         def is_over() -> object:
             return self._is_cancelled or self._take_connection() or (dial and dial.error)
 
-        while True:
-            dial = self._dial = self._dial or self._pool.dial(self.url, self.deadline)
-            until = deadline if dial else min(deadline, monotonic() + _DIAL_RECHECK_INTERVAL)
-            if await self._pool.changed.until(is_over, until) or until == deadline:
-                break
+        pool = self._pool
+        try:
+            if self._is_heartbeat:
+                with pool.changed.lock:
+                    pool.waiting_heartbeats.add(self)
+            while True:
+                dial = self._dial = self._dial or pool.dial(self.url, self.deadline)
+                until = deadline if dial else min(deadline, monotonic() + _DIAL_RECHECK_INTERVAL)
+                if await pool.changed.until(is_over, until) or until == deadline:
+                    break
+        finally:
+            if self._is_heartbeat:
+                with pool.changed:
+                    pool.waiting_heartbeats.discard(self)
         if self._connection is None and not self._is_cancelled:
             if dial and dial.error:
                 raise dial.error
