@@ -25,12 +25,11 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 
-/// Number of webhooks put in flight before the stall. One node may receive most of them and of the
-/// later tasks, so all together are within the in-flight limit of a node with 20,000 file
-/// descriptors.
-const WEBHOOKS: usize = 3_800;
-/// One client may use only half of the available in-flight capacity. This many clients together can
-/// use nearly all of it.
+/// Number of webhooks put in flight before the stall. Small batches that are sent at about the same
+/// time go to one shard, so one node may receive all of them and all later tasks. With 20,000 file
+/// descriptors, a node lets the clients of one namespace have about 3,200 attempts in flight.
+const WEBHOOKS: usize = 1_600;
+/// One client may use only part of its namespace's in-flight capacity.
 const CLIENTS: usize = 16;
 /// Tasks due around the stall. Without due tasks, the stall would go unnoticed.
 const TASKS_DURING_STALL: usize = 600;
