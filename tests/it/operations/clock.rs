@@ -4,7 +4,7 @@ use std::net::TcpListener;
 use std::time::{Duration, Instant};
 
 use super::alarms::wait_for_alarms;
-use crate::common::legacy::{Client, password_of};
+use crate::common::legacy::{Client, RetryPolicy, password_of};
 use crate::common::node::{NodeProcess, administer, free_address, run_boomerang};
 use crate::common::{eventually, eventually_within, now_ms};
 
@@ -23,10 +23,12 @@ fn repair_clock_rewinds_shard_time_after_skew() {
     std::fs::write(&clock, "3600000000 0\n").unwrap();
     let mut node = NodeProcess::start(&["--shards", "2", "--test-clock", clock.to_str().unwrap()]);
     let unresponsive_receiver = TcpListener::bind("127.0.0.1:0").unwrap();
+    // The first attempt times out while the node stops. The second must not become due.
+    let retry = RetryPolicy { max_attempts: 2, interval_ms: DAY_MS, ..RetryPolicy::default() };
     node.admin().add_client(
         "orders",
         &unresponsive_receiver.local_addr().unwrap().to_string(),
-        None,
+        Some(retry),
     );
     let login =
         |node: &NodeProcess| Client::login(node.started.tcp, "orders", &password_of("orders"));
