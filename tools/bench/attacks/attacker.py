@@ -15,12 +15,15 @@ import time
 from typing import NamedTuple
 
 from common import BACKOFF_SECONDS, CONNECTION_ERRORS, HOST, NODES, PREPARATION_SECONDS, REJECTIONS
-from common import REQUEST_TIMEOUT_SECONDS, Http, basic, describe, sleep_until, timestamp
+from common import DELIVERY_TIMEOUT_SECONDS, REQUEST_TIMEOUT_SECONDS, Http, basic, describe
+from common import sleep_until, timestamp
 
 CLIENTS = 100
 SILENT_RECEIVERS = 128
 # How long the attacker keeps a connection that it does not read. This is `--write-timeout`.
 HOLD_SECONDS = 10
+# How long the attacks that the nodes have not accepted may continue without the others.
+ALONE_SECONDS_MAX = 60
 LARGE_PAYLOAD = os.urandom(250_000).hex()
 RECURRING = {"every": "100ms", "overlap": "allow", "retry": {"attempts": 1}}
 # Filled by `@attack`: (function, callers, late) by name.
@@ -104,10 +107,11 @@ class Attacker(Http):
 
     large_task = None
 
-    def __init__(self, plan, number, late, counts):
+    def __init__(self, plan, number, late, counts, running):
         self.plan = plan
         self.number = number
         self.counts = counts
+        self.running = running
         self.start = plan.start + late * (plan.end - plan.start) / 3
         self.key = plan.attacker_keys[number % CLIENTS]
         self.tcp_port = plan.tcp_ports[number % NODES]
@@ -119,6 +123,7 @@ class Attacker(Http):
         # Multiples of the golden ratio spread any number of callers evenly over the pause.
         await sleep_until(self.start + pause * (self.number * 0.618 % 1))
         for number in itertools.count():
+            await self.running.wait()
             yield number
             await asyncio.sleep(pause)
 
@@ -432,22 +437,48 @@ async def queue_names(caller):
             await caller.send("POST", f"/v1/jobs/{json.loads(created)['id']}/cancel")
 
 
+async def run_until_accepted(plan, counts, running):
+    """Pauses each attack that the nodes have accepted, until they have accepted all of them.
+
+    The attacks compete for the budgets of one namespace, so a slow machine may reject all requests
+    of a valid attack. A broken attack is rejected even alone. Returns the names of those.
+    """
+    # The victim's last tasks must arrive under the full attack.
+    pause_time = plan.end + DELIVERY_TIMEOUT_SECONDS
+    while waiting := {name for name, count in counts.items() if not plan.is_accepted(count)}:
+        if time.time() > pause_time + ALONE_SECONDS_MAX:
+            break
+        if time.time() > pause_time:
+            for name in counts.keys() - waiting:
+                running[name].clear()
+        await asyncio.sleep(0.1)
+    for event in running.values():
+        event.set()
+    return waiting
+
+
 async def run_attacker(plan, pipe):
-    """Sends its counts at the end of the measurement, and then continues until it is killed."""
+    """Sends the counts of the measurement, and then continues until it is killed."""
     os.nice(plan.attacker_nice)
     counts = {name: collections.Counter() for name in plan.attacks}
+    running = {name: asyncio.Event() for name in plan.attacks}
     tasks = []
     for name in plan.attacks:
         function, callers, late = ATTACKS[name]
+        running[name].set()
         for number in range(callers):
-            tasks.append(asyncio.create_task(function(Attacker(plan, number, late, counts[name]))))
+            caller = Attacker(plan, number, late, counts[name], running[name])
+            tasks.append(asyncio.create_task(function(caller)))
     everything = asyncio.gather(*tasks)
     wakeup_delays = []
     while (planned := time.time() + 0.1) < plan.end:
         await sleep_until(planned)
         wakeup_delays.append(time.time() - planned)
+    measured = {name: count.copy() for name, count in counts.items()}
+    cpu_seconds = time.process_time()
+    never_accepted = await run_until_accepted(plan, counts, running)
     if everything.done():
         # Raises the error of an attack that has failed.
         everything.result()
-    pipe.send((counts, time.process_time(), wakeup_delays))
+    pipe.send((measured, never_accepted, cpu_seconds, wakeup_delays))
     await asyncio.Future()

@@ -12,6 +12,8 @@ HOST = "127.0.0.1"
 NODES = 3
 # The attacker stores its tasks in this time. The victim is already running.
 PREPARATION_SECONDS = 5
+# A task of the victim is lost if it has not arrived this long after the last one was due.
+DELIVERY_TIMEOUT_SECONDS = 15
 BACKOFF_SECONDS = 0.2
 REQUEST_TIMEOUT_SECONDS = 30
 # The status of a request whose connection failed or timed out.
@@ -28,10 +30,15 @@ class Plan(NamedTuple):
     silent_port: int
     attacker_keys: list
     victim_key: str
+    has_quota: bool
     attacks: list
     attacker_nice: int
     start: float
     end: float
+
+    def is_accepted(self, count):
+        """Whether the counts of an attack show that it is valid. A quota may reject all of it."""
+        return count["accepted"] > 0 or (self.has_quota and count["rejected"] > 0)
 
 
 def timestamp(unix_time):

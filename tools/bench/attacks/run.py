@@ -251,6 +251,7 @@ class Benchmark:
             silent_port=self.silent_port,
             attacker_keys=attacker_keys,
             victim_key=victim_key,
+            has_quota=self.args.quota,
             attacks=self.args.attacks,
             attacker_nice=self.args.attacker_nice,
             start=start,
@@ -281,16 +282,17 @@ class Benchmark:
         print(f"Elections: {terms - terms_before}")
         self.report_victim(await victim)
 
-    async def report_attacks(self, counts, cpu_seconds, wakeup_delays):
+    async def report_attacks(self, counts, never_accepted, cpu_seconds, wakeup_delays):
         columns = ("sent", "accepted", "rejected", "unexpected")
         print(f"\n{'Attack':24}" + "".join(f"{column:>11}" for column in columns))
         for name, count in counts.items():
             cells = "".join(f"{count[column]:11,}" for column in columns)
             print(f"{name:24}{cells}  {count.get('example', '')}".rstrip())
-            # A quota may reject all of an attack.
-            valid = count["accepted"] + (count["rejected"] if self.args.quota else 0)
-            if valid == 0 or count["unexpected"] > count["accepted"] + count["rejected"]:
+        for name, count in counts.items():
+            if name in never_accepted or count["unexpected"] > count["accepted"] + count["rejected"]:
                 self.failures.append(f"the attack {name} was not accepted")
+            elif not self.plan.is_accepted(count):
+                print(f"UNTESTED  the attack {name} was accepted only after the measurement")
         print(f"\nThe attacker used {cpu_seconds:.1f} s of CPU time")
         # Long delays mean that a lack of CPU time has weakened the attacks.
         print(f"The attacker's own wakeup delay (ms): {summarize(wakeup_delays)}")

@@ -6,11 +6,10 @@ import contextlib
 import time
 from typing import NamedTuple
 
-from common import CONNECTION_ERRORS, HOST, NODES, Http, content_length, describe, sleep_until, timestamp
+from common import CONNECTION_ERRORS, DELIVERY_TIMEOUT_SECONDS, HOST, NODES, Http, content_length
+from common import describe, sleep_until, timestamp
 
 TASKS_PER_SECOND = 100
-# A task is lost if it has not arrived this long after the last one was due.
-DELIVERY_TIMEOUT_SECONDS = 15
 
 
 class VictimTask(NamedTuple):
