@@ -28,7 +28,7 @@ const RUNTIME_LAG_MAX: Duration = Duration::from_millis(50);
 /// Replaces [`RUNTIME_LAG_MAX`] while few requests are queued on this node. It is higher because so
 /// few requests cannot be the cause of the lag, so rejecting them would help little.
 const LOW_LOAD_RUNTIME_LAG_MAX: Duration = Duration::from_millis(250);
-/// New work is rejected while a leader lease has gone this long without renewal. By then, one
+/// A node is overloaded while a leader lease has gone this long without renewal. By then, one
 /// renewal has been lost or is late, and there is time for two more before the lease expires.
 const LEASE_AGE_MAX: Duration = Duration::from_millis(250);
 /// While a queue has fewer requests than this, new work is not rejected for its queueing delay.
@@ -79,15 +79,13 @@ impl Exemptions {
         tenant: Tenant,
         reason: OverloadReason,
     ) -> Option<Exemption> {
-        if matches!(reason, OverloadReason::StaleLease(_)) {
-            return None;
-        }
         let usages = proposals.usage();
         let held = usages.iter().find(|(it, _)| *it == tenant).map_or(0, |(_, usage)| usage.held);
         // The margin keeps a short queue from counting as large when `held` is near zero.
         let large_share = 4 * (held + SHORT_QUEUE_LEN * PROPOSAL_BYTES);
-        // Compaction falls behind because of earlier writes, not the queued ones.
-        if reason != OverloadReason::CompactionBehind
+        // Compaction falls behind because of earlier writes, not the queued ones. A stale lease is
+        // at risk from any large load, so it leaves only the allowance.
+        if matches!(reason, OverloadReason::QueueDelay(_) | OverloadReason::RuntimeLag(_))
             && usages.iter().any(|(_, usage)| usage.held > large_share)
         {
             return Some(Exemption::SmallShare);
@@ -308,13 +306,12 @@ impl Backpressure {
             return None;
         }
         let groups = &self.groups;
-        let lag = self.runtime_lag();
-        // Prefer the reason from which the fewest tenants are exempt.
-        match OverloadReason::detect(lag, groups.lease_age(), load, groups.failover_timeout()) {
-            stale @ Some(OverloadReason::StaleLease(_)) => stale,
-            _ if groups.disks().compaction_behind() => Some(OverloadReason::CompactionBehind),
-            reason => reason,
+        // Prefer a reason from which the fewest tenants are exempt.
+        if groups.disks().compaction_behind() {
+            return Some(OverloadReason::CompactionBehind);
         }
+        let lag = self.runtime_lag();
+        OverloadReason::detect(lag, groups.lease_age(), load, groups.failover_timeout())
     }
 
     /// Records and returns the time of the next lag probe.
@@ -358,13 +355,16 @@ mod tests {
     use super::*;
 
     const DELAY: OverloadReason = OverloadReason::QueueDelay(Duration::from_secs(1));
+    const STALE: OverloadReason = OverloadReason::StaleLease(Duration::from_millis(300));
 
     #[test]
     fn lone_tenant_with_a_long_queue_is_not_exempt() {
         for tenant in [Tenant::Namespace(NamespaceId(1)), Tenant::Administrators] {
             let budget = Budgets::default().proposals;
             let _queued = budget.charge(Holder { tenant, client: 1 }, ALLOWANCE_HELD_MAX);
-            assert_eq!(Exemptions::default().find(&budget, tenant, DELAY), None);
+            for reason in [DELAY, STALE] {
+                assert_eq!(Exemptions::default().find(&budget, tenant, reason), None);
+            }
         }
     }
 
@@ -379,7 +379,8 @@ mod tests {
         assert_eq!(find(flooding, DELAY), None);
         assert_eq!(find(busy, DELAY), Some(Exemption::SmallShare));
         assert_eq!(find(busy, OverloadReason::CompactionBehind), None);
-        assert_eq!(find(quiet, OverloadReason::StaleLease(Duration::from_secs(1))), None);
+        assert_eq!(find(busy, STALE), None);
+        assert_eq!(find(quiet, STALE), Some(Exemption::Allowance));
         queued.resize(1_000 * PROPOSAL_BYTES);
         assert_eq!(find(busy, DELAY), None);
     }
