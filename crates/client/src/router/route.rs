@@ -24,9 +24,10 @@ use crate::{ClientError, Options};
 /// How long requests must find no leader before the client switches to another node. An election
 /// takes less time.
 const SWITCH_DELAY: Duration = Duration::from_millis(700);
-/// Backoff between switches to another node, because each one opens a session.
-const SWITCH_BACKOFF: JitteredBackoff =
-    JitteredBackoff::new(Duration::from_millis(100), Duration::from_secs(2));
+/// Switches become rarer, because each one opens a session. But the client may be back on the node
+/// that is cut off when the election ends, so it stays for at most this share of the outage so far.
+const SWITCH_INTERVAL_SHARE: f64 = 0.25;
+const SWITCH_INTERVAL_MAX: Duration = Duration::from_secs(2);
 
 /// Caps the connect timeout for a leader, since other nodes are available.
 const LEADER_CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -43,9 +44,27 @@ pub(super) enum Route {
 
 /// A period in which requests keep finding no leader.
 pub(super) struct Outage {
+    started_at: Instant,
     seen_at: Instant,
     switch_at: Instant,
-    backoff: JitteredBackoff,
+}
+
+impl Outage {
+    fn new(started_at: Instant) -> Self {
+        Self { started_at, seen_at: started_at, switch_at: started_at + SWITCH_DELAY }
+    }
+
+    /// Records that the outage still lasts, and returns whether to switch nodes. `random` is a
+    /// random number from 0 to 1.
+    fn observe(&mut self, now: Instant, random: f64) -> bool {
+        self.seen_at = now;
+        let is_due = now >= self.switch_at;
+        if is_due {
+            let interval = (now - self.started_at).mul_f64(SWITCH_INTERVAL_SHARE);
+            self.switch_at = now + JitteredBackoff::new(interval, SWITCH_INTERVAL_MAX).next(random);
+        }
+        is_due
+    }
 }
 
 impl Router {
@@ -190,13 +209,30 @@ impl Router {
         let mut outage = self.outage.lock();
         // An outage that no request has noticed for a while is over.
         outage.take_if(|outage| outage.seen_at + SWITCH_DELAY < now);
-        let new = Outage { seen_at: now, switch_at: since + SWITCH_DELAY, backoff: SWITCH_BACKOFF };
-        let outage = outage.get_or_insert(new);
-        outage.seen_at = now;
-        if now >= outage.switch_at {
-            outage.switch_at = now + outage.backoff.next(rand::random());
+        if outage.get_or_insert(Outage::new(since)).observe(now, rand::random()) {
             self.seed.retire();
             self.forwarding.retire();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn switches_become_rarer_but_prolong_an_outage_by_at_most_a_quarter() {
+        for random in [0.0, 0.5, 1.0] {
+            let start = Instant::now();
+            let mut outage = Outage::new(start);
+            let switches_ms: Vec<u64> = (0..60_000)
+                .filter(|ms| outage.observe(start + Duration::from_millis(*ms), random))
+                .collect();
+            assert_eq!(switches_ms[0], 700);
+            for pair in switches_ms.windows(2) {
+                assert!(pair[1] - pair[0] <= (pair[0] / 4 + 1).min(2_000), "{switches_ms:?}");
+            }
+            assert!(switches_ms.len() < 80, "{switches_ms:?}");
         }
     }
 }
