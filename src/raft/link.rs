@@ -24,6 +24,10 @@ use crate::lease::LEASE_RENEW_INTERVAL;
 /// How long the connection for entries may owe a response. It tolerates two retransmissions in a
 /// row. [Extended](FailoverTimeout::extend).
 pub(crate) const BLOCKED_AFTER: Duration = Duration::from_millis(700);
+/// A leader stops renewing its lease when its links have owed a response for this long. A
+/// default lease then expires just after [`BLOCKED_AFTER`], and not a whole lease later.
+/// [Extended](FailoverTimeout::extend).
+const FAILING_AFTER: Duration = Duration::from_millis(400);
 /// A pending probe is counted in ticks of this length.
 pub(crate) const PROBE_TICK: Duration = Duration::from_millis(100);
 /// Minimum interval between probes on a link that is in use or faulty.
@@ -92,6 +96,12 @@ impl Link {
     /// Whether this node's requests get through to the peer.
     pub fn reaches_peer(&self) -> bool {
         matches!(self.fault(), None | Some(LinkFault::OneWay))
+    }
+
+    /// Whether the link has a fault, or will soon count as blocked.
+    pub fn is_failing(&self, failover: FailoverTimeout) -> bool {
+        self.fault().is_some()
+            || (self.stalled >= failover.extend(FAILING_AFTER) && !Fault::HoldRequests.is_on())
     }
 
     /// Whether the link is not known to work: it is new, slow to respond, broken, or just repaired.
@@ -227,6 +237,24 @@ mod tests {
         assert_eq!(state(&link), (true, Some(2)));
         tokio::time::advance(FAULT_MEMORY).await;
         assert_eq!(state(&link), (false, Some(2)));
+    }
+
+    #[test]
+    fn last_lease_before_a_link_fails_lasts_until_the_link_is_blocked() {
+        for failover in [1, 2, 10].map(|factor| FailoverTimeout::new(LEASE_MIN * factor)) {
+            let mut link = Link::default();
+            while !link.is_failing(failover) {
+                link.record_probe_tick(failover);
+            }
+            assert_eq!(link.fault(), None);
+            let lease_left = failover.lease() - LEASE_RENEW_INTERVAL;
+            for _ in 0..lease_left.div_duration_f32(PROBE_TICK) as u32 {
+                link.record_probe_tick(failover);
+            }
+            assert_eq!(link.fault(), Some(LinkFault::Blocked));
+            link.end_probe(true);
+            assert!(!link.is_failing(failover));
+        }
     }
 
     #[tokio::test(start_paused = true)]

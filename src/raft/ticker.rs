@@ -83,15 +83,18 @@ pub(crate) async fn run(groups: WeakGroups, network: PeerNetwork) {
             let mut lease_requests = LeaseRequests::new(&network, &hosted_groups);
             let mut is_isolated = !hosted_groups.is_empty();
             for group in hosted_groups.iter().filter(|group| !group.is_cut_off(&network)) {
-                lease_requests.add(group);
+                lease_requests.add(group, &network);
                 is_isolated = false;
             }
             lease_requests.send(&network);
             groups.set_isolated(is_isolated);
         }
         // A lease that has not been renewed recently is a sign of overload, and makes this node
-        // reject new work. Ignore expired leases, because other nodes take over those groups.
-        let ages = hosted_groups.iter().filter_map(Group::lease_age);
+        // reject new work. Ignore leases that have expired or are meant to, because other nodes
+        // take over those groups.
+        let ages = hosted_groups
+            .iter()
+            .filter_map(|group| group.lease_age().filter(|_| !group.lets_lease_expire(&network)));
         groups.set_lease_age(ages.filter(|age| *age < failover.lease()).max().unwrap_or_default());
         for group in hosted_groups {
             let timers = group_timers
@@ -112,6 +115,8 @@ pub(crate) async fn run(groups: WeakGroups, network: PeerNetwork) {
                 // A leader that can send but not receive must not keep its followers from electing
                 // another one. It requests no leases either.
                 Some(DueAction::Heartbeat) if group.is_cut_off(&network) => {}
+                // A heartbeat also renews the lease.
+                Some(DueAction::Heartbeat) if group.lets_lease_expire(&network) => {}
                 Some(DueAction::Heartbeat) => {
                     network
                         .spawn_urgent(async move { drop(group.raft.trigger().heartbeat().await) });
@@ -157,8 +162,9 @@ impl LeaseRequests {
         Self { by_node: watched.map(|node| (node, Vec::new())).collect() }
     }
 
-    fn add(&mut self, group: &Group) {
-        let Some((term, others)) = group.lease_request_targets() else {
+    fn add(&mut self, group: &Group, network: &PeerNetwork) {
+        let targets = group.lease_request_targets().filter(|_| !group.lets_lease_expire(network));
+        let Some((term, others)) = targets else {
             // Without a leader, an empty request to each voter shows whether this node is cut off.
             if !group.has_leader() {
                 for node_id in group.voter_nodes() {

@@ -168,7 +168,9 @@ fn simulated_clients_are_served_after_a_cut_link_or_a_crash() {
 fn simulated_leader_that_cannot_commit_gives_up_its_shards() {
     for (seed, fault) in (4..).zip([NodeFault::StallLargeWrites, NodeFault::StallLargeSends]) {
         let plan = Plan::failover(fault);
-        run_and_assert_holds(seed, &plan);
+        // This is simulated time. The lease runs out while the fault is being detected.
+        let stall_us = count(&run_and_assert_holds(seed, &plan), "commits", "stall_max_us");
+        assert!(stall_us < 1_200_000, "{fault:?}: nothing was committed for {stall_us} us");
         let outcome = run(seed, &Plan { inject: vec![Fault::KeepBlockedLeadership], ..plan });
         assert!(count(&outcome, "commits", "violations") > 0, "{:#?}", outcome.verdicts);
     }

@@ -173,11 +173,24 @@ impl Group {
 
     /// Keeps this replica from leading if too few of its links are intact, although its lease
     /// requests get through. It would keep its lease, but could commit nothing or get no requests.
-    /// That helps only if enough other voters are running to elect a leader without it.
     pub(crate) fn check_links(&self, network: &PeerNetwork) {
+        let is_broken = |node_id| network.link_fault(node_id).is_some();
+        self.gate.set_links_broken(self.should_give_way(network, is_broken));
+    }
+
+    /// Whether a leader lets its lease run out, because [`Group::check_links`] is about to stop it.
+    /// Its followers then have less of the lease to wait for. It leads while the lease lasts, and
+    /// keeps its term if the links recover in time.
+    pub(crate) fn lets_lease_expire(&self, network: &PeerNetwork) -> bool {
+        self.should_give_way(network, |node_id| network.is_link_failing(node_id))
+    }
+
+    /// Whether this replica has no quorum without the `is_lost` nodes, and enough other voters are
+    /// running to elect a leader without it.
+    fn should_give_way(&self, network: &PeerNetwork, is_lost: impl Fn(u64) -> bool) -> bool {
         let responds = |_, node_id| network.link_fault(node_id) != Some(LinkFault::Silent);
-        let are_broken = !self.is_quorum(|_, node_id| network.link_fault(node_id).is_none())
-            && self.others_form_quorum(responds);
-        self.gate.set_links_broken(are_broken && !Fault::KeepBlockedLeadership.is_on());
+        !self.is_quorum(|_, node_id| !is_lost(node_id))
+            && self.others_form_quorum(responds)
+            && !Fault::KeepBlockedLeadership.is_on()
     }
 }

@@ -61,6 +61,12 @@ impl PeerNetwork {
         self.inner.remotes.read().get(&node_id).cloned()?.link.lock().fault()
     }
 
+    /// See [`Link::is_failing`]. False for this node, and for an unknown one.
+    pub(crate) fn is_link_failing(&self, node_id: u64) -> bool {
+        let remote = self.inner.remotes.read().get(&node_id).cloned();
+        remote.is_some_and(|remote| remote.link.lock().is_failing(remote.failover))
+    }
+
     /// `None` if the node is unknown, or this node's requests do not get through to it.
     pub(crate) fn round_trip(&self, node_id: u64) -> Option<Duration> {
         let remote = self.inner.remotes.read().get(&node_id).cloned()?;
