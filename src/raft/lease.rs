@@ -172,9 +172,14 @@ impl LeaseGrant {
     }
 
     /// When the leader will have been silent for `lease`, and no grant is active any more.
+    ///
+    /// A vote request counts as granted while it is processed, which includes a write to the disk.
+    /// A campaign during that write would use the next term, and depose the winner of this one.
     pub fn earliest_campaign(&self, lease: Duration) -> Instant {
         let state = self.lock();
-        state.expires_at.max(state.last_contact + lease)
+        let is_voting = state.votes_in_progress > 0;
+        let last_contact = if is_voting { Instant::now() } else { state.last_contact };
+        state.expires_at.max(last_contact + lease)
     }
 
     /// The highest term in which the replica has voted or granted a lease.
@@ -361,6 +366,24 @@ mod tests {
         assert!(grant.try_begin_vote().is_none() && !grant.try_request_campaign());
         advance(1).await;
         assert!(grant.try_begin_vote().is_some());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn campaign_waits_for_the_outcome_of_a_vote() {
+        for is_granted in [false, true] {
+            let grant = LeaseGrant::starting_now();
+            let is_due = || grant.earliest_campaign(LEASE_MIN) <= Instant::now();
+            advance(450).await;
+            assert!(is_due());
+            let vote = grant.try_begin_vote();
+            advance(1_000).await;
+            assert!(!is_due(), "the vote may still be granted");
+            if is_granted {
+                grant.record_vote_granted();
+            }
+            drop(vote);
+            assert_eq!(is_due(), !is_granted);
+        }
     }
 
     #[tokio::test(start_paused = true)]
