@@ -43,10 +43,25 @@ TICK_SECONDS = 0.25
 TICK_LEAD_SECONDS = 90
 # A client counts as using a node that gets this share of its packets.
 TRAFFIC_SHARE_MIN = 0.2
+# A failover needs spare CPU time. If less than this share of it is idle before the first fault,
+# the clients are measured in two groups, one after the other.
+IDLE_SHARE_MIN = 0.25
+IDLE_SAMPLE_SECONDS = 3
 
 
 def next_node(node):
     return node % len(NODES) + 1
+
+
+def sample_idle_share():
+    def read_ticks():
+        # In order: user, nice, system, idle, waiting for I/O, two kinds of interrupts, and stolen.
+        return map(int, Path("/proc/stat").read_text().split()[1:9])
+
+    before = read_ticks()
+    time.sleep(IDLE_SAMPLE_SECONDS)
+    ticks = [new - old for old, new in zip(before, read_ticks())]
+    return (ticks[3] + ticks[4]) / sum(ticks)
 
 
 def build(client, directory):
@@ -202,18 +217,26 @@ class Benchmark:
             faults = list(network_faults) if via in self.args.via else []
             if via == "service" and "restart" in self.args.only:
                 faults.append("restart")
-            self.measure(faults, via)
+            # The Rust client does not use HTTP.
+            clients = [client for client in self.commands if (client, via) != ("rust", "nginx")]
+            if faults and clients:
+                self.measure_in_groups(faults, via, clients)
         self.report()
         self.verify()
         for failure in self.failures:
             print(f"FAILED: {failure}")
         return 1 if self.failures else 0
 
-    def measure(self, faults, via):
-        # The Rust client does not use HTTP.
-        clients = [client for client in self.commands if (client, via) != ("rust", "nginx")]
-        if not faults or not clients:
-            return
+    def measure_in_groups(self, faults, via, clients):
+        # Nothing can be measured after the restarts.
+        may_split = len(clients) > 1 and "restart" not in faults
+        if not self.measure(faults, via, clients, may_split):
+            print("Measuring these clients in two groups, because a failover needs spare CPU time")
+            self.measure_in_groups(faults, via, clients[::2])
+            self.measure_in_groups(faults, via, clients[1::2])
+
+    def measure(self, faults, via, clients, may_split):
+        """Returns False, without injecting a fault, if the applications leave too little CPU time."""
         self.via = via
         if via == "direct":
             names = [node_name(node) for node in sorted(NODES, key=lambda node: node != self.args.node)]
@@ -234,6 +257,11 @@ class Benchmark:
             ]
             self.create_ticks()
             self.wait_for_recovery()
+            idle_share = sample_idle_share()
+            verdict = "met" if idle_share >= IDLE_SHARE_MIN else "missed"
+            print(f"timing: idle CPU, {via}, {'+'.join(clients)}: {idle_share:.0%} (goal {IDLE_SHARE_MIN:.0%}) {verdict}")
+            if may_split and verdict == "missed":
+                return False
             times = [time.time()]
             for fault in faults:
                 if fault == "restart":
@@ -251,6 +279,7 @@ class Benchmark:
             events = application.events
             self.acknowledged.update(event.name for event in events if event.kind == "create" and not event.error)
             self.started.update(event.name for event in events if event.kind == "attempt")
+        return True
 
     def check_reported_address(self):
         """Makes an audited change through the proxy, which must not be recorded as its author."""

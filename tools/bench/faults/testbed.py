@@ -163,7 +163,8 @@ class Testbed:
 
     def start_proxy(self, add_cleanup, program):
         """Runs "nginx" or "haproxy" with an unmodified copy of its file in deploy/proxies."""
-        directory = self.directory / program
+        name = f"{program}-{len(self.hosts)}"
+        directory = self.directory / name
         files = shutil.copytree(ROOT / "deploy/proxies", directory / "proxies")
         if program == "nginx":
             shutil.copy(self.ca, directory / "boomerang-ca.pem")
@@ -176,7 +177,7 @@ class Testbed:
             flags = ("-db", "-f", files / "haproxy.cfg")
         libraries = os.environ.get("PROXY_LIBRARY_PATH", "")
         process = self.spawn(add_cleanup, self.proxy_host, program, *flags, LD_LIBRARY_PATH=libraries)
-        add_cleanup(lambda: (self.directory / f"{program}.log").write_text(process.output()))
+        add_cleanup(lambda: (self.directory / f"{name}.log").write_text(process.output()))
         self.wait_until_serving(program, process, self.proxy_host)
         # The Rust client would otherwise follow redirects, and connect to the leaders.
         nodes = address_set(self.addresses.values())
